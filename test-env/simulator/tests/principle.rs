@@ -432,3 +432,20 @@ fn a_damaged_port_costs_its_own_host_alone() {
     }
     assert!(broken.is_empty(), "{}", broken.join("\n"));
 }
+
+/// A host hears and answers late, by about a lease in all. For a moment it hears no majority and reports that; the report comes
+/// when the lease that it ends has almost run out.
+#[test]
+fn a_host_that_is_late_by_a_lease_costs_the_majority_nothing() {
+    let config = Config { kind: Kind::Lone(1), trouble_ms: 9000, ..config(4, Partition::Serve) };
+    let late = |late_ms| Damage { late_ms, ..Damage::default() };
+    let mut broken = Vec::new();
+    for into in [250, 330, 360, 390, 1000] {
+        for out in [250, 425, 450, 475] {
+            let plan = [at(4000, Fault::Port { host: 1, into: late(into), out: late(out), ms: 4000 })];
+            let found = violations(7, None, &plan, &config);
+            broken.extend(found.first().map(|first| format!("{into} and {out} ms: {first:?}")));
+        }
+    }
+    assert!(broken.is_empty(), "{}", broken.join("\n"));
+}

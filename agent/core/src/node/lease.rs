@@ -121,19 +121,31 @@ impl Node {
 
     /// The end of the lease by the answers of every living peer.
     fn until_all_may_miss_us(&self, now: Time) -> Option<Time> {
-        self.until_they_may_miss_us(now, self.lease.last_sent? + self.timing.lease, |_| true)
+        let latest = self.lease.last_sent? + self.timing.lease;
+        self.until_they_may_miss_us(now, latest, |_| true, |p| self.proven_by(p))
     }
 
     /// The end of the lease by the answers of a majority, and of those that may take over without one.
     fn until_a_majority_may_miss_us(&self, now: Time) -> Option<Time> {
         let heeds =
             |p: &Peer| !self.broken(Broken::LoneHostsUnheeded) && self.may_take_over_without_majority(p);
-        self.until_they_may_miss_us(now, self.until_most_may_miss_us(now)?, heeds)
+        let latest = self.until_most_may_miss_us(now)?;
+        self.until_they_may_miss_us(now, latest, heeds, |p| self.proven_to_a_majority_by(p))
     }
 
-    fn until_they_may_miss_us(&self, now: Time, latest: Time, they: impl Fn(&Peer) -> bool) -> Option<Time> {
-        let mut peers = self.peers.values().filter(|p| they(p) && self.counts(p, now));
-        peers.try_fold(latest, |until, p| Some(until.min(self.proven_by(p).or(self.unproven(now, p))?)))
+    fn until_they_may_miss_us(
+        &self,
+        now: Time,
+        latest: Time,
+        they: impl Fn(&Peer) -> bool,
+        proven_by: impl Fn(&Peer) -> Option<Time>,
+    ) -> Option<Time> {
+        self.peers.values().try_fold(latest, |until, peer| {
+            let end = proven_by(peer).or(self.unproven(now, peer));
+            // Most ends change nothing, whoever counts.
+            let matters = end.is_none_or(|end| end < until) && they(peer) && self.counts(peer, now);
+            if matters { end } else { Some(until) }
+        })
     }
 
     fn may_take_over_without_majority(&self, peer: &Peer) -> bool {
@@ -145,6 +157,13 @@ impl Node {
     /// us: then it listens for long enough.
     fn proven_by(&self, peer: &Peer) -> Option<Time> {
         Some(peer.basis.filter(|_| peer.answered.is_some())? + self.timing.lease)
+    }
+
+    /// Time until which a peer does not take over from a majority.
+    fn proven_to_a_majority_by(&self, peer: &Peer) -> Option<Time> {
+        // For a time that is longer than a lease by two heartbeats.
+        let margin = self.timing.margin() + self.timing.heartbeat / 8;
+        self.proven_by(peer).max(self.takes_over_alone_at(peer).map(|at| at - margin))
     }
 
     /// Time until which a peer without an answer does not take over. It listens for longer than the lease runs, unless it
@@ -177,24 +196,24 @@ impl Node {
     /// from before it heard us.
     fn until_most_may_miss_us(&self, now: Time) -> Option<Time> {
         let sent = self.lease.last_sent? + self.timing.lease;
-        let mut ends: Vec<(Time, &str)> = Vec::new();
-        for (name, peer) in self.peers.iter().filter(|(_, p)| p.alive) {
+        let end_by = |peer: &Peer| {
             let probation = now.since(peer.constant_since) < self.timing.expiry();
-            if let Some(basis) = peer.basis.filter(|_| !probation || self.broken(Broken::NoProbation)) {
-                ends.push((basis + self.timing.lease, name));
-            }
-        }
+            let basis = peer.basis.filter(|_| !probation || self.broken(Broken::NoProbation));
+            Some(sent.min(basis.filter(|_| peer.alive)? + self.timing.lease))
+        };
+        let hosts = &self.cluster.hosts;
+        let first = hosts.keys().next().filter(|_| self.partition == Partition::Majority);
+        // The ends by each host's answers, the latest first, and whether it is the first host by name.
+        let peers = self.configured().filter_map(|p| Some((end_by(p)?, first == Some(&p.report.host))));
+        let own = hosts.contains_key(&self.me).then(|| (sent, first == Some(&self.me)));
+        let mut ends: Vec<(Time, bool)> = peers.chain(own).collect();
         ends.sort_unstable_by(|a, b| b.cmp(a));
-        // With fewer peers than this, this host is in a minority.
-        let least = self.cluster.hosts.len().div_ceil(2).saturating_sub(1);
-        for n in least..=ends.len() {
-            let present = |h: &alloc::string::String| *h == self.me || ends[..n].iter().any(|(_, e)| e == h);
-            if self.partition.decides(&self.cluster, present) {
-                let until = ends[..n].last().map_or(sent, |&(end, _)| end.min(sent));
-                return Some(until).filter(|&t| t > now);
-            }
-        }
-        None
+        let mut has_first = false;
+        let enough = ends.iter().zip(1..).find(|((_, is_first), count)| {
+            has_first |= is_first;
+            Partition::is_most(*count, hosts.len(), has_first)
+        });
+        enough.map(|((end, _), _)| *end).filter(|&end| end > now)
     }
 }
 

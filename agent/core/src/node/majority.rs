@@ -15,8 +15,18 @@ impl Node {
     /// Whether this host and the living peers that fulfil `is_such` are more than half of the configured hosts.
     pub(super) fn is_majority(&self, is_such: impl Fn(&Peer) -> bool) -> bool {
         let hosts = &self.cluster.hosts;
-        let peers = self.peers.iter().filter(|(name, p)| p.alive && is_such(p) && hosts.contains_key(*name));
+        let peers = self.configured().filter(|p| p.alive && is_such(p));
         (peers.count() + usize::from(hosts.contains_key(&self.me))) * 2 > hosts.len()
+    }
+
+    /// The peers that are in the definition. Both lists are sorted, so each name is looked at once.
+    pub(super) fn configured(&self) -> impl Iterator<Item = &Peer> {
+        let mut hosts = self.cluster.hosts.keys().peekable();
+        let peers = self.peers.iter().filter(move |(name, _)| {
+            while hosts.next_if(|host| host < name).is_some() {}
+            hosts.next_if_eq(name).is_some()
+        });
+        peers.map(|(_, peer)| peer)
     }
 
     /// Records whether this host hears a majority.
@@ -73,6 +83,15 @@ impl Node {
     /// When this host may take over without a majority.
     pub(super) fn may_decide_alone_at(&self) -> Time {
         self.majority_heard + self.notice()
+    }
+
+    /// Time before which a host that reports that it hears no majority does not take over; `None` if it need not give that notice.
+    /// It must if the last agreement that it knows was one of all hosts ([`Self::missing_are_few`]), and so it must if it knows
+    /// that this host has come to such a view.
+    pub(super) fn takes_over_alone_at(&self, peer: &Peer) -> Option<Time> {
+        let has_all = self.view.as_ref().is_some_and(|view| view.members.len() == self.cluster.hosts.len());
+        let gives_notice = has_all && peer.report.state.serves() && peer.answered >= Some(self.entry());
+        peer.heard_majority.filter(|_| gives_notice).map(|basis| basis + self.notice())
     }
 
     /// Time for which a host reports that it hears no majority before it takes over from one: by then even a host whose agent

@@ -52,6 +52,8 @@ pub(super) struct Peer {
     pub answered: Option<u64>,
     /// When we published the newest report that it has answered: it gives us up an expiry later at the earliest.
     pub basis: Option<Time>,
+    /// [`Self::basis`] at its last report by which it heard a majority, if it hears none.
+    pub heard_majority: Option<Time>,
     /// Start of the time in which its answers have come without a gap as long as a lease.
     pub constant_since: Time,
 }
@@ -120,6 +122,8 @@ impl Node {
         let answered = answers.filter(|seq| Some(*seq) >= same_incarnation.and_then(|o| o.answered));
         let basis = answers.and_then(|seq| self.lease.time_of(seq));
         let basis = basis.max(same_incarnation.and_then(|o| o.basis));
+        let before = same_incarnation.filter(|_| report.candidate);
+        let heard_majority = before.and_then(|o| if o.report.candidate { o.heard_majority } else { o.basis });
         let constant_since = same_incarnation
             .filter(|o| o.basis.is_some_and(|b| b + self.timing.lease > now))
             .map_or(now, |o| o.constant_since);
@@ -143,6 +147,7 @@ impl Node {
             unheard: false,
             answered,
             basis,
+            heard_majority,
             constant_since,
         });
     }
@@ -265,7 +270,7 @@ impl Node {
             peer.unheard = true;
             peer.alive = false;
             peer.answered = None;
-            peer.basis = None;
+            (peer.basis, peer.heard_majority) = (None, None);
         }
         self.unauthenticated.clear();
     }

@@ -19,19 +19,16 @@ pub enum Partition {
 
 impl Partition {
     /// Whether the hosts for which `present` holds may serve without the others.
-    ///
-    /// Exactly half of the hosts may if the first one, by name, is among them: that holds for only one of two halves.
     pub fn suffices(self, cluster: &Cluster, present: impl Fn(&String) -> bool) -> bool {
-        self == Partition::Serve || self.decides(cluster, present)
+        let count = cluster.hosts.keys().filter(|h| present(h)).count();
+        let has_first = cluster.hosts.keys().next().is_some_and(present);
+        self == Partition::Serve || Self::is_most(count, cluster.hosts.len(), has_first)
     }
 
-    /// Whether these hosts may decide for all. With [`Partition::Serve`] half of the hosts is never enough: the first of two may
-    /// be the deaf one.
-    pub(super) fn decides(self, cluster: &Cluster, present: impl Fn(&String) -> bool) -> bool {
-        let count = cluster.hosts.keys().filter(|h| present(h)).count() * 2;
-        let all = cluster.hosts.len();
-        count > all
-            || self == Partition::Majority && count == all && cluster.hosts.keys().next().is_some_and(present)
+    /// Whether `count` of `all` hosts decide for the others. Exactly half of them do if the first one, by name, is among them: that
+    /// holds for only one of two halves.
+    pub(super) fn is_most(count: usize, all: usize, has_first: bool) -> bool {
+        count * 2 > all || count * 2 == all && has_first
     }
 }
 
@@ -76,6 +73,5 @@ mod tests {
         assert!(Partition::Majority.suffices(&cluster, |h| h == "a"));
         assert!(!Partition::Majority.suffices(&cluster, |h| h == "b"));
         assert!(Partition::Serve.suffices(&cluster, |h| h == "b"));
-        assert!(!Partition::Serve.decides(&cluster, |h| h == "a"));
     }
 }

@@ -121,6 +121,10 @@ impl Share {
 
     /// Checks a decision of an agent.
     pub fn decided(&mut self, host: usize, decision: &Decision, now: At) {
+        if matches!(decision, Decision::Outvoted { .. }) {
+            // It hands over what it has, and then waits for the others' definition.
+            self.ends(host);
+        }
         if matches!(decision, Decision::Started { .. }) && self.spares(host) {
             self.breaks(now, format!("{} begins a new incarnation", name(host)));
         }

@@ -66,6 +66,23 @@ fn the_lease_of_a_majority_needs_the_answers_of_those_alone_that_may_take_over_w
     }
 }
 
+/// `a` reports that it hears no majority, and gives notice or not before it takes over.
+#[test]
+fn the_lease_of_a_majority_ends_before_a_host_without_one_takes_over() {
+    // ms since the newest answer, whether the host gives notice, and the end of the lease.
+    for (ago, gives_notice, until) in
+        [(700, false, 100), (900, false, -100), (700, true, 287), (900, true, 87)]
+    {
+        let mut node = host(&["a", "c"]);
+        node.update_view();
+        node.view_seq = if gives_notice { 0 } else { u64::MAX };
+        let a = peer(&mut node, "a");
+        (a.basis, a.heard_majority) = (Some(NOW - ms(ago)), Some(NOW - ms(ago)));
+        Arc::make_mut(&mut a.report).candidate = true;
+        assert_eq!(proven(&node), Some(until), "{ago} ms, notice: {gives_notice}");
+    }
+}
+
 #[test]
 fn the_lease_of_a_majority_ends_with_the_answers_that_it_needs() {
     type Change = fn(&mut Node);
