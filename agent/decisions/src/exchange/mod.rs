@@ -236,14 +236,14 @@ impl Exchange {
         Some(Outgoing { messages, broadcast: all, unicast_to, anti_entropy })
     }
 
-    /// Adds to a report the incarnations of hosts whose clocks went back before the core believed any of their reports. Number 0
-    /// acknowledges nothing.
+    /// Adds to a report the incarnations of hosts whose clocks went back, where the core does not know them: it has believed none
+    /// of their reports, or a late one of another protocol has come since. Number 0 acknowledges nothing.
     fn with_former_incarnations<'a>(&self, now: Time, report: &'a Report) -> Cow<'a, Report> {
         let mut report = Cow::Borrowed(report);
         for (host, peer) in &self.peers {
             let lately = peer.went_back.is_some_and(|at| now.since(at) <= self.interval * LATELY);
-            if lately && !report.heard.contains_key(host) {
-                let former = Stamp { incarnation: peer.newest.incarnation, seq: 0 };
+            let former = Stamp { incarnation: peer.newest.incarnation, seq: 0 };
+            if lately && report.heard.get(host).is_none_or(|heard| *heard < former) {
                 report.to_mut().heard.insert(host.clone(), former);
             }
         }

@@ -564,3 +564,16 @@ fn a_host_learns_its_former_incarnation_though_nobody_had_believed_it() {
     let told = net.heard[0][&name(1)].0.acknowledged;
     assert_eq!(told, Some(Stamp { incarnation: 1000, seq: 0 }));
 }
+
+/// The host ran another release before its clock went back. A late message of that time arrives when the others believe it again.
+#[test]
+fn a_host_learns_its_former_incarnation_from_a_late_message_of_another_protocol() {
+    let mut net = Net::new(2);
+    net.heartbeats(4);
+    let stamp = Stamp { incarnation: 2000, seq: 50 };
+    let late = Header { version: VERSION + 1, part: Part::Serves, stamp, host: &name(0) }.write();
+    net.deliver(0, 1, false, &late);
+    net.heartbeats(3);
+    let told = net.heard[0][&name(1)].0.acknowledged;
+    assert_eq!(told, Some(Stamp { incarnation: 2000, seq: 0 }));
+}
