@@ -174,5 +174,5 @@ TEST_PACKAGES=(
     ipvsadm bird2 prometheus
     openvswitch-switch openvswitch-common ethtool
     tmux chromium-headless-shell
-    python3 python3-minimal vsftpd lftp tftpd-hpa tftp-hpa memcached
+    python3 python3-minimal vsftpd lftp tftpd-hpa tftp-hpa memcached openvpn coturn postgresql
 )

@@ -9,6 +9,7 @@ use clap::{Args, Parser, Subcommand};
 use crate::control::DEFAULT_RUN_DIR;
 use crate::messages;
 
+pub mod complete;
 pub mod examples;
 
 /// Many Linux servers, one IP address, one MAC address, nobody in charge.

@@ -10,12 +10,12 @@ use onemac_core::view::{DefinitionId, Member};
 use onemac_definition::{Definition, Host};
 use onemac_rules::model::{Chain, Ruleset};
 use onemac_rules::sysctl::{self, Sysctl};
-use onemac_rules::{Forwarding, Wanted, joined_group, ruleset, shared_device_mac};
+use onemac_rules::{Forwarding, HERE, Wanted, joined_group, ruleset, shared_device_mac};
 use serde::Serialize;
 
 use crate::director::plan::VirtualService;
 use crate::director::{engine, ipvs, ipvs_table, synchronisation, timeouts};
-use crate::kernel::{SHARED_DEVICE, host_prefix};
+use crate::kernel::{HERE_TABLE, PROGRAMS_TABLE, SHARED_DEVICE, host_prefix};
 use crate::setup;
 
 /// Plan for one host, with some hosts alive.
@@ -224,6 +224,8 @@ impl Plan {
         for setting in &self.sysctls {
             text += &format!("#   {} = {}   ({})\n", setting.name, setting.value, setting.reason);
         }
+        text += "#\n# routing rules before `lookup local`, for this host's own programs:\n";
+        text += &format!("#   fwmark {HERE:#x} lookup {HERE_TABLE}\n#   iif lo lookup {PROGRAMS_TABLE}\n");
         if !self.forwarded_by.is_empty() {
             text += "#\n# real servers are reached by:\n";
         }

@@ -170,7 +170,11 @@ mod tests {
             },
             timing: Timing { heartbeat: Duration::from_millis(100), lease: Duration::from_millis(800) },
             partition: Partition::Serve,
-            follow: Follow { services: ["default".into()].into(), drain_timeout: Duration::from_secs(600) },
+            follow: Follow {
+                services: ["default".into(), "vpn".into()].into(),
+                sessions: ["vpn".into()].into(),
+                drain_timeout: Duration::from_secs(600),
+            },
             incarnation: 7,
             leftover: Default::default(),
             lease_until: None,

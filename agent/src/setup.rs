@@ -11,8 +11,8 @@ use onemac_core::service::{Mode, Service};
 use onemac_core::time::Timing;
 use onemac_core::view::{Cluster, DefinitionId};
 use onemac_definition::{
-    AllFailed, Backends, Definition, Engine, GATEWAY_DEVICE, Host, Method, Protocol, SHARED_DEVICE,
-    ServerAddress, Track,
+    AllFailed, Backends, Definition, Engine, GATEWAY_DEVICE, Host, Keyword as _, Method, Protocol,
+    SHARED_DEVICE, ServerAddress, Track,
 };
 use onemac_rules::{Affinity, Gateway, MacAddr, Probes, Wanted, gateway_mac};
 
@@ -81,14 +81,19 @@ pub fn pick_host<'a>(definition: &'a Definition, wanted: Option<&str>) -> Result
     })
 }
 
-/// Returns the host whose gossip address this machine has, which may have been renamed since the definition was written.
-fn by_address(definition: &Definition) -> Option<&Host> {
-    let addresses = nix::ifaddrs::getifaddrs().ok()?.filter_map(|device| device.address);
+/// Returns the addresses of this machine's devices.
+pub fn own_addresses() -> BTreeSet<IpAddr> {
+    let addresses = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|device| device.address);
     let ip = |address: nix::sys::socket::SockaddrStorage| {
         let v4 = address.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
         v4.or_else(|| address.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))
     };
-    let ours: BTreeSet<IpAddr> = addresses.filter_map(ip).filter(|ip| !ip.is_loopback()).collect();
+    addresses.filter_map(ip).collect()
+}
+
+/// Returns the host whose gossip address this machine has, which may have been renamed since the definition was written.
+fn by_address(definition: &Definition) -> Option<&Host> {
+    let ours: BTreeSet<IpAddr> = own_addresses().into_iter().filter(|ip| !ip.is_loopback()).collect();
     let mut found = definition.hosts.iter().filter(|host| ours.contains(&host.gossip.ip()));
     found.next().filter(|_| found.next().is_none())
 }
@@ -124,14 +129,22 @@ pub fn services(definition: &Definition) -> Vec<String> {
 
 /// Returns the services for the kernel's rules, with no slice accepted yet.
 pub fn kernel_services(definition: &Definition) -> Vec<onemac_rules::Service> {
-    let followed = follow(definition).services;
+    let follow = follow(definition);
     let service = |name: String| {
-        let tracked = followed.contains(&name);
+        let tracked = follow.services.contains(&name);
         let written = definition.service(&name);
         onemac_rules::Service {
-            ports: written.filter(|s| !s.ports.is_empty()).map(ports),
+            ports: written
+                .filter(|s| !s.ports.is_empty())
+                .map(|s| if takes_all(s) { Vec::new() } else { ports(s) }),
+            portless: written
+                .map(|s| s.portless.iter().map(|protocol| (protocol.number(), protocol.as_str())).collect())
+                .unwrap_or_default(),
             vips: written.map(|s| s.vips.clone()).unwrap_or_default(),
-            datagrams_tracked: written.is_some_and(|s| s.track == Track::Always || is_translated(s)),
+            datagrams_tracked: written
+                .is_some_and(|s| matches!(s.track, Track::Always | Track::Sessions) || is_translated(s)),
+            sessions: follow.sessions.contains(&name),
+            cut: written.is_some_and(|s| s.cut_connections),
             affinity: affinity(definition, &name),
             ..onemac_rules::Service::everything(&name, tracked)
         }
@@ -173,6 +186,7 @@ pub fn wanted(definition: &Definition, host: &Host, secrets: &Secrets) -> Wanted
         second_mask: true,
         cluster_mac: definition.mac.octets().into(),
         vips: definition.vips.clone(),
+        router: definition.router,
         slices: definition.slices,
         seed: secrets.hash_seed(),
         services: kernel_services(definition),
@@ -226,6 +240,15 @@ pub fn probe_port(definition: &Definition) -> u16 {
     (gossip..=u16::MAX).chain(1024..gossip).find(is_free).unwrap_or(gossip)
 }
 
+/// Whether the rules need no ports for a service: it has all of both protocols.
+fn takes_all(service: &onemac_definition::Service) -> bool {
+    let all = onemac_definition::PortRange { first: 1, last: u16::MAX };
+    service.ports.contains(&all)
+        && [Protocol::Tcp, Protocol::Udp].iter().all(|protocol| service.protocols.contains(protocol))
+        && service.backends.is_none()
+        && service.affinity != onemac_definition::Affinity::ClientPort
+}
+
 /// Returns every port of a service with each of its protocols.
 fn ports(service: &onemac_definition::Service) -> Vec<(onemac_rules::Protocol, u16)> {
     let ports = || service.ports.iter().flat_map(|range| range.first..=range.last);
@@ -236,20 +259,25 @@ fn ports(service: &onemac_definition::Service) -> Vec<(onemac_rules::Protocol, u
     service.protocols.iter().flat_map(|p| ports().map(move |port| (protocol(p), port))).collect()
 }
 
-/// Returns the services whose connections are followed: not those of UDP alone, nor those with `track: never`. An unlisted
-/// `default` is followed where another service is: conntrack works for the whole host then.
+/// Returns the services whose connections are followed: not those with `track: never`, and those of UDP alone only with `track:
+/// sessions`. An unlisted `default` is followed where another service is: conntrack works for the whole host then.
 pub fn follow(definition: &Definition) -> Follow {
     let tcp = |s: &onemac_definition::Service| {
         let tcp = s.protocols.is_empty() || s.protocols.contains(&Protocol::Tcp);
         // Real servers that answer clients directly keep the connections themselves, and IPVS has a table of its own; every
         // director sends a client to the same server. But each director is `local` to its own clients alone.
         let passes = s.backends.is_some() && !is_translated(s) && !is_served_here_too(definition, s);
-        tcp && !passes && (s.track != Track::Never || is_translated(s))
+        tcp && !passes && !s.cut_connections && (s.track != Track::Never || is_translated(s))
     };
-    let services = match definition.services.as_slice() {
+    // Real servers keep the sessions of a service that is forwarded.
+    let keeps_sessions = |s: &&onemac_definition::Service| s.track == Track::Sessions && s.backends.is_none();
+    let sessions: BTreeSet<String> =
+        definition.services.iter().filter(keeps_sessions).map(|s| s.name.clone()).collect();
+    let mut services: BTreeSet<String> = match definition.services.as_slice() {
         [] => [DEFAULT_SERVICE.into()].into(),
         services => {
-            let written = services.iter().filter(|s| tcp(s)).map(|s| s.name.clone());
+            let written =
+                services.iter().filter(|s| tcp(s) || sessions.contains(&s.name)).map(|s| s.name.clone());
             let mut followed: BTreeSet<String> = written.collect();
             if !followed.is_empty() && definition.service(DEFAULT_SERVICE).is_none() {
                 followed.insert(DEFAULT_SERVICE.into());
@@ -257,7 +285,10 @@ pub fn follow(definition: &Definition) -> Follow {
             followed
         }
     };
-    Follow { services, drain_timeout: definition.timing.drain_timeout }
+    if definition.router && definition.service(DEFAULT_SERVICE).is_none() {
+        services.insert(DEFAULT_SERVICE.into());
+    }
+    Follow { services, sessions, drain_timeout: definition.timing.drain_timeout }
 }
 
 /// Returns the services with real servers, and their methods.
@@ -312,10 +343,10 @@ pub fn sources(before: &Definition, after: &Definition) -> Sources {
     sources
 }
 
-/// Returns the service that has this port of a shared address.
+/// Returns the service that has this port of a shared address. What is forwarded to other addresses belongs to `default`.
 pub fn service_at(definition: &Definition, vip: IpAddr, protocol: Protocol, port: u16) -> &str {
     let has = |s: &&onemac_definition::Service| {
-        let is_for = s.vips.is_empty() || s.vips.contains(&vip);
+        let is_for = definition.vips.contains(&vip) && (s.vips.is_empty() || s.vips.contains(&vip));
         is_for && s.protocols.contains(&protocol) && s.ports.iter().any(|range| range.has(port))
     };
     definition.services.iter().find(has).map_or(DEFAULT_SERVICE, |s| &s.name)
@@ -340,6 +371,7 @@ pub fn needs_restart(before: &Definition, after: &Definition, me: &str) -> Vec<S
         let differs = affinity(before, service) != affinity(after, service);
         differ(&format!("affinity of {service}"), differs && before.affinity == after.affinity);
     }
+    differ("router", before.router != after.router);
     differ("xdp", before.xdp != after.xdp);
     differ("partition", before.partition != after.partition);
     differ("timing.heartbeat", before.timing.heartbeat != after.timing.heartbeat);
@@ -514,6 +546,7 @@ mod tests {
             ("## Top level", "slices", "link: unicast", "slices: 512"),
             ("## Top level", "affinity", "link: unicast", "affinity: network"),
             ("## Top level", "partition", "link: unicast", "partition: majority"),
+            ("## Top level", "router", "link: unicast", "router: true"),
             (
                 "## Top level",
                 "hosts",
@@ -545,6 +578,12 @@ mod tests {
                 "preempt_delay",
                 "ports: [80]",
                 "ports: [80], mode: single, preempt: true, preempt_delay: 5s",
+            ),
+            (
+                "## `services`",
+                "cut_connections",
+                "ports: [80], mode: single",
+                "ports: [80], mode: single, cut_connections: true",
             ),
             ("## `services`", "affinity", "ports: [80]", "ports: [80], affinity: network"),
             ("## `services`", "vips", "ports: [80]", "ports: [80], vips: [192.0.2.53]"),

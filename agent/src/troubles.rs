@@ -27,7 +27,8 @@ type Cause = (String, Option<String>);
 pub fn troubles(status: &Status) -> Vec<Trouble> {
     let mut by_remedy: Vec<(&str, Vec<&Warning>)> = Vec::new();
     // The sort is stable: apart from urgency the agent's order holds.
-    let mut warnings: Vec<&Warning> = status.warnings.iter().collect();
+    let mut warnings: Vec<&Warning> =
+        status.warnings.iter().filter(|it| !is_behind_firewall(it, status)).collect();
     warnings.sort_by_key(|warning| !warning.urgent);
     for warning in warnings {
         match by_remedy.iter_mut().find(|(remedy, _)| *remedy == warning.advice) {
@@ -41,6 +42,15 @@ pub fn troubles(status: &Status) -> Vec<Trouble> {
         remedy: remedy.into(),
     };
     by_remedy.into_iter().map(trouble).collect()
+}
+
+/// Whether a service is ill because of a firewall, which another warning names: its server needs no repair.
+fn is_behind_firewall(warning: &Warning, status: &Status) -> bool {
+    let Some(About { service: Some(service), on: Some(host), .. }) = &warning.about else { return false };
+    let firewall = format!("the firewall of this host drops every client of {service} (");
+    // Other hosts' warnings begin with their names.
+    let there = if *host == status.host { firewall } else { format!("{host}: {firewall}") };
+    status.warnings.iter().any(|other| other.what.starts_with(&there))
 }
 
 /// Faults with one cause.
@@ -205,6 +215,19 @@ mod tests {
         assert_eq!(said.len(), SENTENCES);
         let binary = told(&[("b", "a", "\u{fffd}ELF\u{fffd}\u{fffd} \n x")]);
         assert_eq!(binary, ["b is ill on a: ELF x"]);
+    }
+
+    #[test]
+    fn a_firewall_is_the_cause_and_not_the_server_behind_it() {
+        let mut status = example();
+        let ill =
+            |host: &str| Problem::new("ill", "repair").about(About::service("web", "ill").on(host)).into();
+        let closed = "the firewall of this host drops every client of web (tcp 80 at 192.0.2.80)";
+        status.warnings = vec![ill("b"), ill(&status.host), Warning::new(format!("b: {closed}"), "accept")];
+        assert_eq!(troubles(&status).len(), 2);
+        status.warnings.push(Warning::new(closed, "accept"));
+        let remedies: Vec<String> = troubles(&status).into_iter().map(|trouble| trouble.remedy).collect();
+        assert_eq!(remedies, ["accept"]);
     }
 
     #[test]

@@ -288,11 +288,31 @@ fn an_imported_definition_checks_and_what_is_lost_is_told() {
     assert!(bad(2, &["import", "ipvsadm", &dir.file("none")]).contains("none"));
 }
 
+/// Returns the completions of these words, the last of which is being typed.
+fn complete(words: &[&str]) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_onemac"));
+    command.env("ONEMAC_COMPLETE", "bash").env("_CLAP_IFS", "\n").args(["--", "onemac"]).args(words);
+    let out = command.env("_CLAP_COMPLETE_INDEX", words.len().to_string()).output().unwrap();
+    assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
+    String::from_utf8(out.stdout).unwrap()
+}
+
+#[test]
+fn completions_offer_hosts_and_services() {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/first.yaml").display().to_string();
+    let definition = fs::read_to_string(&file).unwrap();
+    let hosts = complete(&["plan", &file, "--host", ""]);
+    assert!(hosts.lines().count() >= 2 && hosts.lines().all(|name| definition.contains(name)), "{hosts}");
+    let services = complete(&["owner", "192.0.2.1", "--config", &file, "--service", ""]);
+    assert!(!services.is_empty() && services.lines().all(|name| definition.contains(name)), "{services}");
+    assert!(good(&["completions", "bash"]).contains("ONEMAC_COMPLETE"));
+}
+
 #[test]
 fn help_manual_and_completions_know_every_command() {
     let help = good(&["--help"]);
     let manual = good(&["man"]);
-    let bash = good(&["completions", "bash"]);
+    let offered = complete(&[""]);
     let listed =
         help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
     let of = |line: &str| {
@@ -303,7 +323,7 @@ fn help_manual_and_completions_know_every_command() {
     let pages = Dir::new("man");
     good(&["man", "--to", &pages.0.display().to_string()]);
     for command in &commands {
-        for (name, text) in [("manual", &manual), ("completions", &bash)] {
+        for (name, text) in [("manual", &manual), ("completions", &offered)] {
             assert!(text.contains(command.as_str()), "{name} does not know {command}");
         }
         good(&[command, "--help"]);

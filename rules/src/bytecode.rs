@@ -53,6 +53,9 @@ const ETH_P_ARP: u16 = 0x0806;
 const ETH_P_IPV6: u16 = 0x86dd;
 const ARPHRD_ETHER: u16 = 1;
 
+/// Label 110 of a connection, among its 128.
+const BEGUN_HERE: [u8; 16] = (1u128 << 110).to_ne_bytes();
+
 /// nft's numbers for the types of set keys (its datatype.h).
 const TYPE_INTEGER: u32 = 4;
 const TYPE_IPADDR: u32 = 7;
@@ -199,6 +202,21 @@ impl Statement {
                 code.push(conntrack(libc::NFT_CT_DIRECTION));
                 code.push(compare(Op::Eq, vec![CT_DIRECTION_REPLY]));
             }
+            Self::BeginHere => {
+                code.push(immediate(Bytes(BEGUN_HERE.to_vec())));
+                code.push(Bytecode {
+                    name: c"ct",
+                    attributes: vec![
+                        (sys::NFTNL_EXPR_CT_KEY, U32(libc::NFT_CT_LABELS as u32)),
+                        (sys::NFTNL_EXPR_CT_SREG, U32(REG)),
+                    ],
+                });
+            }
+            Self::BegunHere => {
+                code.push(conntrack(libc::NFT_CT_LABELS));
+                code.push(mask(REG, &BEGUN_HERE));
+                code.push(compare(Op::Ne, vec![0; BEGUN_HERE.len()]));
+            }
             Self::Translate(address, port) => code.extend(translate(NFT_NAT_DNAT, Some(*address), *port)),
             Self::TranslatePort(port) => code.extend(translate(NFT_NAT_DNAT, None, Some(*port))),
             Self::TranslateSource(address, port) => {
@@ -338,6 +356,7 @@ impl Expr {
             Self::L4Proto => code.push(meta(libc::NFT_META_L4PROTO)),
             Self::PacketType => code.push(meta(libc::NFT_META_PKTTYPE)),
             Self::Mark => code.push(meta(libc::NFT_META_MARK)),
+            Self::SocketGroup => code.push(meta(libc::NFT_META_SKGID)),
             Self::Protocol => code.push(meta(libc::NFT_META_PROTOCOL)),
             Self::Ip4Fragment | Self::Ip4FragmentOffset => {
                 known.require(Needs::Ethertype(ETH_P_IP), code);
@@ -577,6 +596,7 @@ impl Place {
     pub(crate) fn kind(&self) -> &'static CStr {
         match self {
             Self::Translation | Self::Masquerading => c"nat",
+            Self::Rerouting => c"route",
             _ => c"filter",
         }
     }
@@ -591,7 +611,7 @@ impl Hook {
             Place::Input => libc::NF_INET_LOCAL_IN as u32,
             Place::Prerouting | Place::Translation => libc::NF_INET_PRE_ROUTING as u32,
             Place::Postrouting | Place::Masquerading => libc::NF_INET_POST_ROUTING as u32,
-            Place::Output => libc::NF_INET_LOCAL_OUT as u32,
+            Place::Output | Place::Rerouting => libc::NF_INET_LOCAL_OUT as u32,
             Place::ArpInput => NF_ARP_IN,
             Place::ArpOutput => NF_ARP_OUT,
         }

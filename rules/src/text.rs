@@ -199,7 +199,7 @@ impl Place {
             Self::Egress(device) => format!("egress device \"{device}\""),
             Self::Prerouting | Self::Translation => "prerouting".into(),
             Self::Postrouting | Self::Masquerading => "postrouting".into(),
-            Self::Output | Self::ArpOutput => "output".into(),
+            Self::Output | Self::Rerouting | Self::ArpOutput => "output".into(),
             Self::Input | Self::ArpInput => "input".into(),
         }
     }
@@ -271,6 +271,8 @@ impl Statement {
             Self::Known => "ct state established,related".into(),
             Self::Assured => "ct status assured".into(),
             Self::Answering => "ct direction reply".into(),
+            Self::BeginHere => "ct label set 110".into(),
+            Self::BegunHere => "ct label 110".into(),
             Self::Translated => "ct status dnat".into(),
             Self::Translate(address, port) => format!("dnat {}", end(*address, *port)),
             Self::TranslatePort(port) => format!("dnat to :{port}"),
@@ -325,6 +327,7 @@ impl Expr {
             Self::L4Proto => "meta l4proto".into(),
             Self::PacketType => "meta pkttype".into(),
             Self::Mark => "meta mark".into(),
+            Self::SocketGroup => "meta skgid".into(),
             Self::Protocol => "meta protocol".into(),
             Self::Ip4Fragment => "ip frag-off & 0x3fff".into(),
             Self::Ip4FragmentOffset => "ip frag-off & 0x1fff".into(),

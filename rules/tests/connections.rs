@@ -14,7 +14,7 @@ use common::{frame::*, lab::*, *};
 use onemac_rules::netlink::{Connection, Netfilter, TcpState};
 
 fn known(host: &Host, vips: &'static [IpAddr]) -> Vec<Connection> {
-    let mut found = host.netns.run(|| Netfilter::open().unwrap().connections(vips).unwrap());
+    let mut found = host.netns.run(|| Netfilter::open().unwrap().connections(vips, false).unwrap());
     found.sort_by_key(|c| c.client);
     found
 }
@@ -77,7 +77,7 @@ fn many_connections_are_all_seen() {
         std::fs::write(&file, command).unwrap();
         run("conntrack", &["--load-file", file.to_str().unwrap()]);
         std::fs::remove_file(&file).unwrap();
-        let found = Netfilter::open().unwrap().connections(VIPS).unwrap();
+        let found = Netfilter::open().unwrap().connections(VIPS, false).unwrap();
         let clients: std::collections::BTreeSet<IpAddr> = found.iter().map(|c| c.client).collect();
         assert_eq!((found.len(), clients.len()), (3000, 3000));
         assert!(found.iter().all(|c| c.is_live() && c.age.is_none()), "nobody asked for the time");

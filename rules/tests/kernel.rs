@@ -143,6 +143,7 @@ fn any_wanted() -> impl Strategy<Value = Wanted> {
                 second_mask: false,
                 cluster_mac: cluster_mac.into(),
                 vips,
+                router: false,
                 slices,
                 seed,
                 services: services()

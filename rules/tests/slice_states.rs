@@ -250,6 +250,36 @@ fn questions_and_fragments() {
     }
 }
 
+/// The kernel gives broadcasts to a macvlan device by a worker, which may wait for a busy host's processors.
+#[test]
+fn questions_reach_the_shared_device_at_once() {
+    in_namespace(|| {
+        let mut host = Host::new(SliceState::Own, true);
+        let rule = "meta pkttype host counter comment \"asked\"";
+        nft_load(
+            &format!(
+                "table netdev asked {{\nchain asked {{\ntype filter hook ingress device \"onemac0\" priority 0;\n\
+                 arp operation request {rule}\nicmpv6 type nd-neighbor-solicit {rule}\n}}\n}}\n"
+            ),
+            &[],
+        )
+        .unwrap();
+        let solicit = ip6(CLIENT6, GROUP, ICMP6, &neighbour(135, VIP6, 1, PROBE_MAC));
+        let who_has = arp(1, (PROBE_MAC, CLIENT4), VIP4);
+        for frame in [
+            ethernet(BROADCAST, PROBE_MAC, ETH_ARP, &who_has),
+            ethernet(GROUP_MAC, PROBE_MAC, ETH_IP6, &solicit),
+        ] {
+            assert_eq!(host.passes(&frame), In);
+        }
+        let list = || run("nft", &["list", "table", "netdev", "asked"]);
+        let end = std::time::Instant::now() + std::time::Duration::from_secs(10);
+        while list().matches("packets 1 ").count() < 2 {
+            assert!(std::time::Instant::now() < end, "{}", list());
+        }
+    });
+}
+
 /// A segment in two fragments shares the fate of the first, whichever comes first, and with any bytes in the second in
 /// place of ports and flags.
 #[test]

@@ -55,3 +55,19 @@ fn who_answers_from_another_address_is_told_the_remedy() -> Result<()> {
     ensure!(works == "30 of 30" && !said.contains("memcached takes datagrams"), "{said}");
     Ok(())
 }
+
+#[test]
+fn sessions_by_datagrams_survive_a_drain() -> Result<()> {
+    let (works, drained, said) = tried("openvpn")?;
+    ensure!((works.as_str(), drained.as_str()) == ("30 of 30", "30 of 30"), "{said}");
+    Ok(())
+}
+
+#[test]
+fn who_binds_the_addresses_of_the_boot_is_told() -> Result<()> {
+    let (works, _, said) = tried("coturn-wildcard")?;
+    ensure!(works == "0 of 30" && said.contains("not at the shared address"), "{said}");
+    let (works, _, said) = tried("coturn")?;
+    ensure!(works == "30 of 30", "{said}");
+    Ok(())
+}

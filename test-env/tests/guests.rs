@@ -67,6 +67,8 @@ fn guests_beside_the_shared_device_are_named() -> Result<()> {
     ensure!(said.contains("the guests of tap7 cannot use the shared addresses"), "{said}");
     let (netns, prober) = guest(&lab, host, "link set tap7 name eth7\nlink set eth7 netns GUEST name eth0")?;
     ensure!(prober.udp()?.answered_once() == 0, "it works by now: change docs/devices.md");
+    let said = host.onemac(&["doctor"])?.stdout;
+    ensure!(said.contains("in another namespace cannot use the shared addresses"), "{said}");
     // A second card of the guest leads to its host.
     host.netns().ip(&format!(
         "link add cable type veth peer name eth1 netns {}\nlink set cable up\naddr add 10.99.0.1/30 dev cable",

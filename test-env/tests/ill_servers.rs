@@ -2,6 +2,7 @@
 //! the clients of the others notice nothing. With nftables; test-env/vm.d has the same for IPVS.
 
 use std::net::{IpAddr, TcpListener};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -160,4 +161,17 @@ fn a_server_that_was_left_with_the_network_s_own_gateway_gets_no_clients() -> Re
     servers[1].netns().ip(&by_director)?;
     wait_ill(&lab, &[], || Ok(()))?;
     wait_served_by(&lab, 80, &["s1", "s2"])
+}
+
+/// In the virtual machine the script asks the same of keepalived, with the file that is imported here.
+#[test]
+fn an_imported_definition_forwards_as_keepalived_did() -> Result<()> {
+    let program = onemac_test_env::binary()?;
+    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/vm.d/import"));
+    let run = command.current_dir(root).env("VM_BIN", program.parent().context("no directory")?).output()?;
+    let said = String::from_utf8_lossy(&run.stdout);
+    ensure!(run.status.success(), "{}: {said}{}", run.status, String::from_utf8_lossy(&run.stderr));
+    ensure!(said.lines().filter(|line| line.starts_with("ok ")).count() > 10, "{said}");
+    Ok(())
 }

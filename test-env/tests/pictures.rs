@@ -156,7 +156,7 @@ fn the_terminal_and_the_page_show_the_state_of_the_cluster() -> Result<()> {
     pictures.show(
         "split",
         &["h2, h3 are gone", "the network between the hosts is split"],
-        &["1 of 3 hosts are alive"],
+        &["h1 hears no other host"],
         &[],
     )?;
     lab.switch().join()?;

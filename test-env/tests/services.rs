@@ -1,14 +1,16 @@
 //! Services by port: each has its own division of slices, and only those with connections cost conntrack.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::dns::Prober;
 use onemac_test_env::tcp::Crowd;
-use onemac_test_env::{Host, Lab, Plan, addr, ask_udp, client_v4, client_v6, fetch_tcp};
+use onemac_test_env::{Host, Lab, Netns, Plan, addr, ask_udp, client_v4, client_v6, fetch_tcp};
 use serde_json::Value;
+use socket2::{Domain, Protocol, Socket, Type};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -230,5 +232,72 @@ fn a_port_is_served_by_other_hosts_at_another_address() -> Result<()> {
         ensure!(who != "h3", "{client} was served by h3");
     }
     ensure!(of_one.len() == 2, "{of_one:?}");
+    Ok(())
+}
+
+/// The packets without ports that a host gets, each with an answer.
+struct Tunnel {
+    host: String,
+    socket: Socket,
+}
+
+impl Tunnel {
+    const ESP: i32 = 50;
+
+    fn socket(netns: &Netns, address: IpAddr) -> Result<Socket> {
+        let socket = netns.within(|| {
+            let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(Self::ESP)))?;
+            socket.bind(&SocketAddr::new(address, 0).into())?;
+            Ok(socket)
+        })?;
+        socket.set_read_timeout(Some(Duration::from_millis(200)))?;
+        Ok(socket)
+    }
+
+    /// Whether a packet has come from that client.
+    fn has(&self, client: IpAddr) -> bool {
+        let got = (&self.socket).read(&mut [0; 100]).is_ok();
+        got && self.socket.send_to(&[8; 40], &SocketAddr::new(client, 0).into()).is_ok()
+    }
+}
+
+/// IPsec's key exchange and its packets, which have no ports, reach the same host, and stay there when their slice moves.
+#[test]
+fn a_protocol_without_ports_goes_with_the_ports_of_its_service() -> Result<()> {
+    let mut plan = Plan::hosts(2);
+    plan.definition.more =
+        "services:\n  - { name: ipsec, ports: [500], protocols: [udp, esp], track: sessions }\n".into();
+    let lab = Lab::build(&plan)?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    let _servers = lab.hosts().iter().map(|host| host.start_server(500)).collect::<Result<Vec<_>>>()?;
+    let tunnel = |host: &Host| {
+        Ok(Tunnel { host: host.name(), socket: Tunnel::socket(host.netns(), addr::VIP4.into())? })
+    };
+    let tunnels = lab.hosts().iter().map(tunnel).collect::<Result<Vec<_>>>()?;
+    // Sends a packet until one arrives; returns the hosts that got it.
+    let reached = |client: IpAddr| -> Result<Vec<&str>> {
+        let (sender, mut hosts) = (Tunnel::socket(lab.clients(), client)?, Vec::new());
+        lab.wait_until("a packet to arrive", PATIENCE, || {
+            sender.send_to(&[7; 40], &SocketAddr::from((addr::VIP4, 0)).into())?;
+            hosts = tunnels.iter().filter(|tunnel| tunnel.has(client)).map(|t| t.host.as_str()).collect();
+            Ok(!hosts.is_empty())
+        })?;
+        Ok(hosts)
+    };
+    let mut of_h1 = Vec::new();
+    for client in client_v4(20) {
+        let (host, _) = ask_udp(lab.clients(), client, (addr::VIP4, 500).into(), 10, PATIENCE)?;
+        let hosts = reached(client)?;
+        ensure!(hosts == [host.as_str()], "{client}: {host} has UDP, {hosts:?} ESP");
+        of_h1.extend((host == "h1").then_some(client));
+    }
+    ensure!(!of_h1.is_empty() && of_h1.len() < 20, "{of_h1:?}");
+    ensure!(lab.host(1).onemac(&["drain"])?.code == 0);
+    lab.wait_settled()?;
+    for client in of_h1 {
+        let hosts = reached(client)?;
+        ensure!(hosts.contains(&"h1"), "{client} has moved to {hosts:?}");
+    }
     Ok(())
 }

@@ -366,3 +366,68 @@ fn a_port_that_is_used_again_after_a_move_reaches_the_new_owner() -> Result<()> 
     ensure!(conntrack_number(old, "tcp_timeout_close_wait")? == 60, "the setting was not put back");
     Ok(())
 }
+
+/// A session with a server by datagrams: a socket that keeps its port.
+struct Session {
+    client: IpAddr,
+    socket: UdpSocket,
+    host: String,
+}
+
+impl Session {
+    fn open(lab: &Lab, client: IpAddr) -> Result<Self> {
+        let socket = lab.clients().within(|| {
+            let socket = UdpSocket::bind((client, 0))?;
+            socket.connect(SocketAddr::from((addr::VIP4, PUBLIC)))?;
+            anyhow::Ok(socket)
+        })?;
+        socket.set_read_timeout(Some(Duration::from_millis(500)))?;
+        let mut session = Session { client, socket, host: String::new() };
+        lab.wait_until("an answer", PATIENCE, || {
+            session.host = session.ask()?;
+            Ok(true)
+        })?;
+        Ok(session)
+    }
+
+    /// Returns the host that answers.
+    fn ask(&self) -> Result<String> {
+        self.socket.send(b"question")?;
+        let mut buffer = [0; 64];
+        let length =
+            self.socket.recv(&mut buffer).with_context(|| format!("{} got no answer", self.client))?;
+        let answer = String::from_utf8_lossy(&buffer[..length]).into_owned();
+        Ok(answer.split(' ').next().unwrap_or_default().to_owned())
+    }
+
+    /// Fails if another host answers, or if a second one does.
+    fn ensure_stays(&self, lab: &Lab) -> Result<()> {
+        lab.wait_until("an answer", PATIENCE, || {
+            let host = self.ask()?;
+            ensure!(host == self.host, "{}: {host} answers, not {}", self.client, self.host);
+            Ok(true)
+        })
+        .map(drop)
+    }
+}
+
+#[test]
+fn sessions_by_datagrams_stay_on_their_host_when_their_slice_moves() -> Result<()> {
+    let lab = start("  - { name: vpn, ports: [53], protocols: [udp], track: sessions }\n")?;
+    let _servers: Vec<Server> = lab.hosts().iter().map(|h| h.start_server(PUBLIC)).collect::<Result<_>>()?;
+    let open =
+        || client_v4(20).into_iter().map(|client| Session::open(&lab, client)).collect::<Result<Vec<_>>>();
+    let mut sessions = open()?;
+    ensure!(["h1", "h2"].iter().all(|host| sessions.iter().any(|session| session.host == *host)));
+    ensure!(lab.host(1).onemac(&["drain"])?.code == 0);
+    lab.wait_settled()?;
+    sessions.iter().try_for_each(|session| session.ensure_stays(&lab))?;
+    let new = open()?;
+    ensure!(new.iter().all(|session| session.host == "h2"), "a drained host takes new sessions");
+    sessions.extend(new);
+    ensure!(lab.host(1).onemac(&["resume"])?.code == 0);
+    lab.wait_settled()?;
+    sessions.iter().try_for_each(|session| session.ensure_stays(&lab))?;
+    ensure!(open()?.iter().any(|session| session.host == "h1"), "a host that is back takes no new sessions");
+    Ok(())
+}

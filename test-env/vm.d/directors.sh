@@ -1,7 +1,7 @@
 # Directors, real servers, and clients behind a router, as network namespaces, for scripts that run in the virtual machine.
 # To be sourced; everything ends with the script.
 modprobe -q ip_vs 2>/dev/null
-if [ -z "${VM_BIN-}" ] || [ ! -e /proc/net/ip_vs ]; then
+if [ -z "${VM_BIN-}" ] || { [ -z "${without_ipvs-}" ] && [ ! -e /proc/net/ip_vs ]; }; then
     echo "$0: this needs a kernel with IPVS, in the virtual machine: test-env/vm -- $0 $*" >&2
     exit 2
 fi

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use hickory_proto::op::{Edns, Message, MessageType, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use nix::sys::socket::setsockopt;
-use nix::sys::socket::sockopt::{Ipv4RecvErr, Ipv6RecvErr};
+use nix::sys::socket::sockopt::{Ipv4RecvErr, Ipv6RecvErr, Mark};
 use onemac_definition::{Keyword, Rcode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UdpSocket;
@@ -16,7 +16,7 @@ use tokio::time::sleep_until;
 use crate::bounded::{Bounded, Ends};
 use crate::clock::Clock;
 use crate::failure::{io_text, shown};
-use crate::own_address::own_address;
+use crate::own_address::{HERE, own_address};
 
 /// Largest answer over UDP that we ask for, in bytes: the value of DNS Flag Day 2020.
 const PAYLOAD: u16 = 1232;
@@ -106,6 +106,8 @@ pub(crate) async fn ask_by_udp(
             Some(own) => UdpSocket::bind((own, 0)).await?,
             None => there,
         };
+        // Fails without the privilege, and then another host may answer.
+        let _ = setsockopt(&socket, Mark, &HERE);
         tell_errors(&socket, ends.to)?;
         socket.send_to(&question.bytes, ends.to).await?;
         let mut again = std::pin::pin!(sleep_until(clock.part(0.5)));

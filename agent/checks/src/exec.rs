@@ -13,7 +13,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use nix::libc;
-use rustix::process::{Pid, PidfdFlags, Signal, geteuid, kill_process_group, pidfd_open};
+use rustix::process::{Pid, PidfdFlags, Signal, getegid, geteuid, kill_process_group, pidfd_open};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncReadExt, Interest};
 use tokio::net::unix::pipe::Receiver;
@@ -21,6 +21,7 @@ use tokio::runtime::Handle;
 
 use crate::clock::Clock;
 use crate::failure::{SHOWN, io_text, shown};
+use crate::own_address::GROUP;
 
 /// Default user of a command.
 const USER: &str = "nobody";
@@ -120,7 +121,8 @@ pub(crate) async fn run(
 }
 
 fn start(command: &[String], user: Option<&str>, given: Given<'_>) -> Result<(Running, Receiver), String> {
-    let mut prepared = prepare(command, user)?;
+    let is_check = !matches!(given, Given::Input(_));
+    let mut prepared = prepare(command, user, is_check)?;
     let fail = |error: io::Error| format!("the command cannot be started: {}", io_text(&error));
     match given {
         Given::Nothing => {}
@@ -173,16 +175,24 @@ fn watched(process: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 }
 
 /// Builds the command, run by setpriv, without options that would make the standard library fork.
-fn prepare(command: &[String], user: Option<&str>) -> Result<Command, String> {
+fn prepare(command: &[String], user: Option<&str>, is_check: bool) -> Result<Command, String> {
     let Some(setpriv) = SETPRIV.iter().find(|path| Path::new(path).exists()) else {
         return Err(format!("the command cannot be started: {} is missing (package util-linux)", SETPRIV[0]));
     };
     let mut prepared = Command::new(setpriv);
     // The command is killed with the agent.
     prepared.arg("--pdeathsig=KILL");
-    if let Some((uid, gid)) = identity(user)? {
-        prepared.args([format!("--reuid={uid}"), format!("--regid={gid}")]);
-        prepared.args(["--clear-groups", "--no-new-privs", "--inh-caps=-all"]);
+    let identity = identity(user)?;
+    if let Some((uid, _)) = identity {
+        prepared.args([format!("--reuid={uid}").as_str(), "--no-new-privs", "--inh-caps=-all"]);
+    }
+    match identity.map_or(getegid().as_raw(), |(_, gid)| gid) {
+        // The rules keep this group's packets for a shared address on this host. The user's own group still opens files.
+        gid if is_check && geteuid().is_root() => {
+            prepared.args([format!("--regid={GROUP}"), format!("--groups={gid}")]);
+        }
+        gid if identity.is_some() => drop(prepared.args([&format!("--regid={gid}"), "--clear-groups"])),
+        _ => {}
     }
     prepared
         .args(command)

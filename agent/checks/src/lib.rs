@@ -26,5 +26,6 @@ mod udp;
 
 pub use exec::Hook;
 pub use failure::Failure;
+pub use own_address::{GROUP, HERE};
 pub use runner::{Job, Outcome, Runner, take_ordinary_priority};
 pub use trier::{Target, Trier, try_once};

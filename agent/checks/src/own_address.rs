@@ -9,6 +9,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use nix::ifaddrs::getifaddrs;
 use onemac_definition::{GATEWAY_DEVICE, SHARED_DEVICE};
 
+/// Mark of sockets whose packets for a shared address stay on this host, whoever serves.
+pub const HERE: u32 = u32::from_be_bytes(*b"here");
+/// Group with the same effect, for commands. No distribution gives this number away.
+pub const GROUP: u32 = 61_053;
+
 /// The address from which this host speaks to the clients of a shared address. `None` if that is the shared address itself, and
 /// where this host has none of that IP version.
 pub(crate) fn own_address(shared: IpAddr) -> Option<IpAddr> {

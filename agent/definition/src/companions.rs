@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use crate::keywords::{Mode, Protocol};
+use crate::keywords::{Keyword as _, Mode, Portless, Protocol, Track};
 use crate::model::{Definition, PortRange, Service};
 
 /// A service whose clients also need ports or protocols of `default`.
@@ -29,7 +29,7 @@ enum Need {
     /// Ports that are chosen anew for each session.
     Ports(&'static str, Protocol),
     /// Packets without ports.
-    Tunnel(&'static str),
+    Tunnel(Portless),
 }
 
 use Protocol::{Tcp, Udp};
@@ -42,9 +42,9 @@ const PROGRAMS: [Program; 10] = [
     program("RTSP", 554, &[Tcp], Need::Ports("audio and video", Udp)),
     program("SIP", 5060, &[Tcp, Udp], Need::Ports("audio and video", Udp)),
     program("SIP over TLS", 5061, &[Tcp], Need::Ports("audio and video", Udp)),
-    program("PPTP", 1723, &[Tcp], Need::Tunnel("GRE")),
-    program("IPsec", 500, &[Udp], Need::Tunnel("ESP")),
-    program("IPsec", 4500, &[Udp], Need::Tunnel("ESP")),
+    program("PPTP", 1723, &[Tcp], Need::Tunnel(Portless::Gre)),
+    program("IPsec", 500, &[Udp], Need::Tunnel(Portless::Esp)),
+    program("IPsec", 4500, &[Udp], Need::Tunnel(Portless::Esp)),
 ];
 
 const fn program(name: &'static str, port: u16, protocols: &'static [Protocol], needs: Need) -> Program {
@@ -78,14 +78,15 @@ impl Definition {
         };
         let missing = |program: &&Program| match program.needs {
             Need::Ports(_, protocol) => !self.has_free_ports(service, protocol),
-            Need::Tunnel(_) => true,
+            Need::Tunnel(protocol) => !self.together(service).any(|other| other.portless.contains(&protocol)),
         };
         let program = PROGRAMS.iter().filter(has).find(missing);
         let why = match program {
             Some(Program { name, needs: Need::Ports(what, _), .. }) => {
                 format!("{name} uses other ports for {what}, and these belong to `default`")
             }
-            Some(Program { name, needs: Need::Tunnel(what), .. }) => {
+            Some(Program { name, needs: Need::Tunnel(protocol), .. }) => {
+                let what = protocol.as_str().to_uppercase();
                 format!("{name} also sends {what}, which has no ports and belongs to `default`")
             }
             None if service.mode == Mode::Single && service.protocols.contains(&Udp) => {
@@ -96,8 +97,14 @@ impl Definition {
         };
         let name = &service.name;
         // `default` then goes to the one host of that service.
-        let advice = match service.mode {
-            Mode::Single => format!("write `- {{ name: default, follows: {name} }}`"),
+        let advice = match (program, service.mode) {
+            (_, Mode::Single) => {
+                let track = if service.track == Track::Sessions { ", track: sessions" } else { "" };
+                format!("write `- {{ name: default, follows: {name}{track} }}`")
+            }
+            (Some(Program { needs: Need::Tunnel(protocol), .. }), _) => {
+                format!("add `{protocol}` to the `protocols` of {name}")
+            }
             _ => format!("add `follows: default` to {name}"),
         };
         let why = format!("{why}, by which a client has another host");
@@ -114,11 +121,17 @@ impl Definition {
             || service.hosts.len() == 1 && service.hosts == rest.hosts
     }
 
+    /// The service, and those that share its hosts.
+    fn together(&self, service: &Service) -> impl Iterator<Item = &Service> {
+        self.services.iter().filter(|other| leader(other) == leader(service))
+    }
+
     /// Whether the service, or one that shares its hosts, has ports of that protocol for more than well-known programs.
     fn has_free_ports(&self, service: &Service, protocol: Protocol) -> bool {
-        let together = self.services.iter().filter(|other| leader(other) == leader(service));
-        let mut ports =
-            together.filter(|other| other.protocols.contains(&protocol)).flat_map(|other| &other.ports);
+        let mut ports = self
+            .together(service)
+            .filter(|other| other.protocols.contains(&protocol))
+            .flat_map(|other| &other.ports);
         let well_known =
             |range: &PortRange| PROGRAMS.iter().any(|program| PortRange::one(program.port) == *range);
         ports.any(|range| range.last >= 1024 && !well_known(range))

@@ -4,7 +4,7 @@
 
 use std::net::IpAddr;
 
-use crate::keywords::{AllFailed, Engine, Flag, Method, Mode, Xdp};
+use crate::keywords::{Affinity, AllFailed, Engine, Flag, Method, Mode, Xdp};
 use crate::model::{
     Backends, CheckKind, Definition, Gateway, Server, ServerAddress, Service, counts_connections,
 };
@@ -15,6 +15,14 @@ use crate::tree::{Node, Value};
 pub(crate) type Row = (fn(&Definition) -> Vec<String>, &'static str);
 
 const TABLE: &[Row] = &[
+    (
+        |d| {
+            let affinity = d.service("default").map_or(d.affinity, |service| service.affinity);
+            if d.router && affinity == Affinity::ClientPort { vec!["router".into()] } else { Vec::new() }
+        },
+        "with the affinity `client-port` a client would have several ways out, and several addresses outside; give `default` the \
+         affinity `client`",
+    ),
     (
         |d| services(d, "mode", |s| is_default(s) && s.mode == Mode::Off),
         "`default` also answers who asks for the MAC address of a shared address, so it cannot be off; close the other \

@@ -148,12 +148,26 @@ keywords! {
         Udp = "udp",
     }
 
+    /// Protocols without ports that a service may take beside its ports.
+    Portless {
+        /// Authentication headers of IPsec.
+        Ah = "ah",
+        /// Encrypted packets of IPsec.
+        Esp = "esp",
+        /// Generic routing encapsulation, as PPTP uses it.
+        Gre = "gre",
+        /// L2TP without UDP.
+        L2tp = "l2tp",
+    }
+
     /// Packets of a service that conntrack sees.
     Track {
         /// TCP, so that connections survive when slices move; nothing else.
         Auto = "auto",
         /// All packets: for NAT on the shared addresses.
         Always = "always",
+        /// The same; and UDP sessions stay on their host when their slice moves, as connections do.
+        Sessions = "sessions",
         /// No packets; connections break when their slice moves.
         Never = "never",
     }
@@ -227,5 +241,18 @@ keywords! {
         Flag2 = "flag-2",
         /// The scheduler's third flag.
         Flag3 = "flag-3",
+    }
+}
+
+impl Portless {
+    /// Its number in IP headers.
+    #[must_use]
+    pub fn number(self) -> u8 {
+        match self {
+            Self::Ah => 51,
+            Self::Esp => 50,
+            Self::Gre => 47,
+            Self::L2tp => 115,
+        }
     }
 }

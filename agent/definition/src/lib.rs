@@ -39,8 +39,8 @@ pub use bytes::Bytes;
 pub use companions::Companion;
 pub use decode::decode;
 pub use keywords::{
-    Affinity, AllFailed, Engine, Flag, Keyword, Link, Method, Mode, Partition, Protocol, Rcode, RecordType,
-    Scheduler, Track, TunnelType, Xdp,
+    Affinity, AllFailed, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless, Protocol, Rcode,
+    RecordType, Scheduler, Track, TunnelType, Xdp,
 };
 pub use limits::*;
 pub use mac::{MacAddr, MacParseError};

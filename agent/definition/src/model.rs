@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use crate::bytes::Bytes;
 use crate::keywords::{
-    Affinity, AllFailed, Engine, Flag, Link, Method, Mode, Partition, Protocol, Rcode, RecordType, Scheduler,
-    Track, Xdp,
+    Affinity, AllFailed, Engine, Flag, Link, Method, Mode, Partition, Portless, Protocol, Rcode, RecordType,
+    Scheduler, Track, Xdp,
 };
 use crate::mac::MacAddr;
 
@@ -31,6 +31,8 @@ pub struct Definition {
     pub affinity: Affinity,
     /// Behaviour of a side that is cut off.
     pub partition: Partition,
+    /// Whether the shared addresses are clients' router: hosts forward what comes for other addresses.
+    pub router: bool,
     /// Heartbeat, lease, drain.
     pub timing: Timing,
     /// HTTP server for metrics and the read-only page; `None`: none.
@@ -170,6 +172,8 @@ pub struct Service {
     pub ports: Vec<PortRange>,
     /// Protocols, sorted; empty for `default`, which takes all.
     pub protocols: Vec<Protocol>,
+    /// Protocols without ports that it takes too, sorted.
+    pub portless: Vec<Portless>,
     /// Whether all eligible hosts share the service, one serves it, or none.
     pub mode: Mode,
     /// The hosts that may serve it, most preferred first, each once. Empty: every host of the definition in its order, with its
@@ -182,6 +186,8 @@ pub struct Service {
     pub follows: Option<String>,
     /// With `preempt`: how long a preferred host could have served before it takes the service over, 1 s to 1 h; `None`: it does at once.
     pub preempt_delay: Option<Duration>,
+    /// With [`Mode::Single`]: whether the service's connections end when it moves to another host, before that host accepts.
+    pub cut_connections: bool,
     /// Part of the client's address that is hashed: the service's own setting, else the definition's.
     pub affinity: Affinity,
     /// Packets of the service that conntrack sees.
@@ -218,11 +224,13 @@ impl Default for Service {
             name: "default".to_owned(),
             ports: Vec::new(),
             protocols: Vec::new(),
+            portless: Vec::new(),
             mode: Mode::Shared,
             hosts: Vec::new(),
             preempt: false,
             follows: None,
             preempt_delay: None,
+            cut_connections: false,
             affinity: Affinity::Client,
             track: Track::Auto,
             vips: Vec::new(),

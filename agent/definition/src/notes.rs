@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::keywords::Mode;
-use crate::model::{Definition, Service};
+use crate::model::{Definition, PortRange, Service};
 
 /// A gap, and the remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,6 +14,16 @@ pub struct Note {
     pub advice: String,
 }
 
+/// Usual ports of databases that have one writer.
+const DATABASES: [(u16, &str); 6] = [
+    (5432, "PostgreSQL"),
+    (3306, "MySQL"),
+    (1433, "SQL Server"),
+    (1521, "Oracle"),
+    (6379, "Redis"),
+    (27017, "MongoDB"),
+];
+
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}; {}", self.what, self.advice)
@@ -21,13 +31,43 @@ impl fmt::Display for Note {
 }
 
 impl Definition {
-    /// The gaps: services whose clients need another one too, and services without a check.
+    /// The gaps: services whose clients need another one too, databases that may get two writers, and services and
+    /// routers without a check.
     #[must_use]
     pub fn notes(&self) -> Vec<Note> {
         let companions = self.companions().into_iter();
         let companions = companions
             .map(|it| Note { what: format!("service {}: {}", it.service, it.why), advice: it.advice });
-        companions.chain(self.unchecked()).collect()
+        companions.chain(self.writers()).chain(self.unchecked()).chain(self.ways_out()).collect()
+    }
+
+    /// Databases of which one host at a time may be written to, by their usual ports.
+    fn writers(&self) -> impl Iterator<Item = Note> {
+        let writer = |service: &Service| {
+            let has = |(port, _): &&(u16, &str)| service.ports.contains(&PortRange::one(*port));
+            let (_, name) = DATABASES.iter().find(has)?;
+            let keeps =
+                service.mode == Mode::Single && !service.cut_connections && service.backends.is_none();
+            (keeps && self.hosts.len() > 1).then(|| Note {
+                what: format!(
+                    "service {}: clients of {name} that are connected when it moves go on writing to the former host",
+                    service.name
+                ),
+                advice: format!("add `cut_connections: true` to {}", service.name),
+            })
+        };
+        self.services.iter().filter_map(writer)
+    }
+
+    /// A router whose way out is cut goes on taking clients, unless a check tells.
+    fn ways_out(&self) -> Option<Note> {
+        let is_checked = self.service("default").is_some_and(|service| service.check.is_some());
+        (self.router && !is_checked && self.hosts.len() > 1).then(|| Note {
+            what: "router: if one host loses its way out, nobody notices, and its clients reach nothing outside".into(),
+            advice: "give `default` a `check` that asks a machine outside, such as `{ type: exec, command: [/usr/bin/ping, -c1, \
+                     -W1, ADDRESS], timeout: 1s }`"
+                .into(),
+        })
     }
 
     /// One note for all services whose failure no host notices. Where one host alone serves, a check moves nothing.
@@ -41,7 +81,7 @@ impl Definition {
         let unchecked = served.filter(|service| !service.ports.is_empty() && !has_check(service));
         let names: Vec<&str> = unchecked.map(|service| service.name.as_str()).collect();
         let (of, advice) = match names.is_empty() {
-            true if self.services.is_empty() => {
+            true if self.services.is_empty() && !self.router => {
                 ("any service".to_owned(), "list the services, each with a `check`")
             }
             true => return None,

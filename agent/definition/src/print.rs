@@ -27,6 +27,9 @@ impl Definition {
         out.line(0, "slices", self.slices);
         out.line(0, "affinity", self.affinity);
         out.line(0, "partition", self.partition);
+        if self.router {
+            out.line(0, "router", self.router);
+        }
         out.open(0, "timing");
         out.line(2, "heartbeat", duration::print(self.timing.heartbeat));
         out.line(2, "lease", duration::print(self.timing.lease));
@@ -106,7 +109,9 @@ impl Out {
             self.line(4, "ports", list(service.ports.iter().map(|range| print_range(*range))));
         }
         if !service.protocols.is_empty() {
-            self.line(4, "protocols", list(service.protocols.iter().map(ToString::to_string)));
+            let portless = service.portless.iter().map(ToString::to_string);
+            let protocols = service.protocols.iter().map(ToString::to_string).chain(portless);
+            self.line(4, "protocols", list(protocols));
         }
         match &service.follows {
             Some(leader) => self.line(4, "follows", text(leader)),
@@ -139,6 +144,7 @@ impl Out {
             self.line(4, "preempt", service.preempt);
         }
         self.some(4, "preempt_delay", service.preempt_delay.map(duration::print));
+        self.some(4, "cut_connections", service.cut_connections.then_some(true));
         if service.affinity != affinity {
             self.line(4, "affinity", service.affinity);
         }

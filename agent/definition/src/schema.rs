@@ -63,6 +63,7 @@ pub(crate) static TOP: Section = Section {
         optional("slices", "a power of two from 16 to 4096"),
         optional("affinity", "`client`, `network` or `client-port`"),
         optional("partition", "`serve` or `majority`"),
+        optional("router", "`true` or `false`"),
         optional("timing", "a mapping of `heartbeat`, `lease`, `drain_timeout`"),
         required("hosts", "a list of 1 to 256 hosts, each with `name`, `gossip` and `interface`"),
         optional("metrics", "a mapping with `listen`"),
@@ -83,6 +84,8 @@ pub(crate) static TOP: Section = Section {
         ("address", "vips"),
         ("mac_address", "mac"),
         ("link_mode", "link"),
+        ("default_gateway", "router"),
+        ("gateway", "router"),
         ("timers", "timing"),
         ("timeouts", "timing"),
         ("nodes", "hosts"),
@@ -172,7 +175,7 @@ pub(crate) static SERVICE: Section = Section {
         required("name", "a name of 1 to 32 characters from a-z, 0-9 and `-`"),
         // Required except for the service `default`; read/services.rs checks that.
         optional("ports", "a list of ports (1 to 65535) or ranges such as `8000-8010`"),
-        optional("protocols", "a list of `tcp` and `udp`"),
+        optional("protocols", "a list of `tcp` and `udp`, and beside them `ah`, `esp`, `gre`, `l2tp`"),
         optional("mode", "`shared`, `single` or `off`"),
         optional(
             "hosts",
@@ -181,8 +184,9 @@ pub(crate) static SERVICE: Section = Section {
         optional("preempt", "`true` or `false`"),
         optional("follows", "the name of another service, so that each client has the same host for both"),
         optional("preempt_delay", "a duration from 1s to 1h"),
+        optional("cut_connections", "`true` or `false`"),
         optional("affinity", "`client`, `network` or `client-port`"),
-        optional("track", "`auto`, `always` or `never`"),
+        optional("track", "`auto`, `always`, `sessions` or `never`"),
         optional("vips", "a list of some of the shared addresses"),
         optional("all_failed", "`serve` or `silent`"),
         optional("check", "a mapping with at least `type`"),
@@ -381,14 +385,21 @@ pub(crate) static SERVER: Section = Section {
 mod tests {
     use super::*;
     use crate::keywords::{
-        Affinity, AllFailed, Engine, Flag, Keyword, Link, Method, Mode, Partition, Protocol, Rcode,
+        Affinity, AllFailed, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless, Protocol, Rcode,
         RecordType, Scheduler, Track, TunnelType, Xdp,
     };
 
     fn names<W: Keyword>(section: &Section, key: &str) {
+        says(section, key, &words::<W>());
+    }
+
+    fn words<W: Keyword>() -> Vec<&'static str> {
+        W::ALL.iter().map(|word| word.as_str()).collect()
+    }
+
+    fn says(section: &Section, key: &str, words: &[&str]) {
         let key = section.keys.iter().find(|found| found.name == key).unwrap();
         let told: Vec<&str> = key.expected.split('`').skip(1).step_by(2).collect();
-        let words: Vec<&str> = W::ALL.iter().map(|word| word.as_str()).collect();
         assert_eq!(told, words, "what `{}` says that it expects", key.name);
     }
 
@@ -398,7 +409,7 @@ mod tests {
         names::<Affinity>(&TOP, "affinity");
         names::<Partition>(&TOP, "partition");
         names::<Mode>(&SERVICE, "mode");
-        names::<Protocol>(&SERVICE, "protocols");
+        says(&SERVICE, "protocols", &[words::<Protocol>(), words::<Portless>()].concat());
         names::<Method>(&BACKENDS, "method");
         names::<Engine>(&BACKENDS, "engine");
         names::<TunnelType>(&TUNNEL, "type");

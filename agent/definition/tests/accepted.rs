@@ -121,6 +121,7 @@ fn the_contract_s_example_has_its_value() {
         slices: 1024,
         affinity: Affinity::Client,
         partition: Partition::Serve,
+        router: false,
         timing: Timing { heartbeat: ms(100), lease: ms(800), drain_timeout: ms(600_000) },
         hosts: vec![Host {
             name: "ns1".into(),
@@ -421,7 +422,7 @@ fn track_is_printed_only_where_it_says_something() {
     let without = printed("");
     assert!(!without.1.contains("track"), "{}", without.1);
     assert_eq!(printed("    track: auto\n"), without);
-    for (word, track) in [("always", Track::Always), ("never", Track::Never)] {
+    for (word, track) in [("always", Track::Always), ("sessions", Track::Sessions), ("never", Track::Never)] {
         let (read, text) = printed(&format!("    track: {word}\n"));
         assert_eq!(read, track);
         assert!(text.contains(&format!("    track: {word}\n")), "{text}");
@@ -626,6 +627,9 @@ fn ports_without_their_companions_are_told() {
         told("{ name: web, ports: [80, 443] }, { name: dns, ports: [53], protocols: [udp, tcp] }"),
         [""; 0]
     );
+    let ipsec = |protocols: &str| format!("{{ name: ipsec, ports: [500, 4500], protocols: [{protocols}] }}");
+    assert_eq!(told(&ipsec("udp")), ["ipsec: add `esp` to the `protocols` of ipsec"]);
+    assert_eq!(told(&ipsec("udp, esp")), [""; 0]);
     for right in [
         "{ name: ftp, ports: [20, 21], follows: default }",
         "{ name: ftp, ports: [20, 21, 40000-40100] }",
@@ -655,4 +659,21 @@ fn services_that_nobody_checks_are_told_in_one_note() {
     assert_eq!(accept(TWO_HOSTS).notes().len(), 1);
     let alone: String = TWO_HOSTS.lines().take(5).map(|line| format!("{line}\n")).collect();
     assert_eq!(accept(&alone).notes(), []);
+}
+
+#[test]
+fn a_router_without_a_check_of_its_way_out_is_told() {
+    let told = |more: &str| {
+        let notes = accept(&format!("{TWO_HOSTS}router: true\n{more}")).notes();
+        notes.into_iter().map(|note| note.advice).collect::<Vec<_>>()
+    };
+    for unchecked in ["", "services: [{ name: default, track: sessions }]\n"] {
+        assert!(
+            matches!(&told(unchecked)[..], [one] if one.contains("give `default` a `check`")),
+            "{unchecked}"
+        );
+    }
+    let checked =
+        "services: [{ name: default, check: { type: exec, command: [/usr/bin/ping, 198.51.100.1] } }]\n";
+    assert_eq!(told(checked), [""; 0]);
 }

@@ -46,9 +46,15 @@ fn with(lines: &str) -> String {
 fn the_pages_definitions_are_right() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut found = 0;
-    for page in
-        ["README", "docs/configuration", "docs/director", "docs/health", "docs/events", "docs/tasks/director"]
-    {
+    for page in [
+        "README",
+        "docs/configuration",
+        "docs/director",
+        "docs/router",
+        "docs/health",
+        "docs/events",
+        "docs/tasks/director",
+    ] {
         let text = fs::read_to_string(root.join(page).with_extension("md")).unwrap();
         // In a list, a block is indented.
         let text: String = text

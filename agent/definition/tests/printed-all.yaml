@@ -41,6 +41,7 @@ services:
     mode: single
     hosts: [ns2, ns1]
     preempt: true
+    cut_connections: true
     check: { type: https, path: "/", host: "www.example.org:443", status: 200, header: "Server: a b", body: "ok", ca: ca.pem, port: 443, interval: 1s, timeout: 500ms, fall: 3, rise: 2 }
   - name: vpn
     ports: [51820]

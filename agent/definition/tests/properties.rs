@@ -10,8 +10,8 @@ use std::time::Duration;
 use onemac_definition::{
     Affinity, AllFailed, Backends, Bytes, Check, CheckKind, ConnectionSync, Definition, Engine, Flag,
     Gateway, Host, IpvsTimeouts, Keyword, Link, MAX_TEXT_BYTES, MacAddr, Method, Metrics, Mode, Netmask,
-    Partition, PortRange, Protocol, Quorum, Rcode, RecordType, Scheduler, Server, ServerAddress, Service,
-    ServiceHost, Sorry, Timing, TlsOptions, Track, Tunnel, Xdp, parse,
+    Partition, PortRange, Portless, Protocol, Quorum, Rcode, RecordType, Scheduler, Server, ServerAddress,
+    Service, ServiceHost, Sorry, Timing, TlsOptions, Track, Tunnel, Xdp, parse,
 };
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::option;
@@ -320,6 +320,7 @@ fn services(vips: Vec<IpAddr>) -> BoxedStrategy<Vec<Service>> {
                             name,
                             ports: ranges.by_ref().take(2).collect(),
                             protocols: protocols.into_iter().collect(),
+                            portless: Vec::new(),
                             mode,
                             hosts: Vec::new(),
                             preempt: preempt && mode == Mode::Single,
@@ -329,6 +330,7 @@ fn services(vips: Vec<IpAddr>) -> BoxedStrategy<Vec<Service>> {
                                 && backends.is_none())
                             .then_some(Duration::from_secs(60)),
                             affinity,
+                            cut_connections: preempt && mode == Mode::Single,
                             follows: None,
                             track,
                             vips,
@@ -352,6 +354,14 @@ fn services(vips: Vec<IpAddr>) -> BoxedStrategy<Vec<Service>> {
                 last.ports.clear();
                 last.protocols.clear();
                 last.vips.clear();
+            }
+            let takes_more = |service: &&mut Service| {
+                !service.ports.is_empty()
+                    && service.backends.is_none()
+                    && service.affinity != Affinity::ClientPort
+            };
+            if let Some(service) = services.iter_mut().find(takes_more) {
+                service.portless = vec![Portless::Esp, Portless::Gre];
             }
             services
         })
@@ -423,6 +433,7 @@ fn definition() -> impl Strategy<Value = Definition> {
                         slices,
                         affinity: words.0,
                         partition: words.1,
+                        router: extras.4.is_some(),
                         timing,
                         metrics: extras.0,
                         sync: extras.3,
@@ -451,7 +462,9 @@ proptest! {
             match (&*key, service) {
                 (_, Some((place, _))) => drop(definition.services.remove(place.parse().unwrap())),
                 ("sync", _) => definition.sync = None,
-                _ => definition.ipvs_timeouts = None,
+                ("ipvs_timeouts", _) => definition.ipvs_timeouts = None,
+                ("router", _) => definition.router = false,
+                _ => panic!("nothing takes the contradiction at `{key}` away"),
             }
         }
         let text = definition.to_yaml();

@@ -14,7 +14,9 @@ use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use onemac_definition::{Backends, Check, Engine, MAX_SERVICES, MAX_VIPS, Method, Service, address_fault};
+use onemac_definition::{
+    AllFailed, Backends, Check, Engine, MAX_SERVICES, MAX_VIPS, Method, Service, address_fault,
+};
 
 use crate::Imported;
 use crate::general::General;
@@ -68,6 +70,8 @@ pub(crate) struct Holding {
     pub(crate) delay: Option<Duration>,
     /// Check that decides whether a machine may have the addresses.
     pub(crate) check: Option<Check>,
+    /// Whether the addresses have a host while that check fails everywhere.
+    pub(crate) all_failed: AllFailed,
 }
 
 /// A service, and its line in the source.
@@ -125,7 +129,7 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
     let by_mark = services.iter().any(|service| address_of(service).is_none());
     let mut held = Vec::new();
     for mut holding in holdings {
-        holding.addresses.retain(|address| !by_mark && !served.contains(address));
+        holding.addresses.retain(|address| !by_mark && vips.contains(address) && !served.contains(address));
         if !holding.addresses.is_empty() {
             held.push(holding);
         } else if holding.check.is_some() {

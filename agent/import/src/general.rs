@@ -18,6 +18,8 @@ pub(crate) struct General {
     timeouts: Option<(usize, IpvsTimeouts)>,
     /// The source has no number for the synchronisation.
     without_id: bool,
+    /// Whether the shared addresses are clients' default gateway.
+    pub(crate) router: bool,
 }
 
 impl General {
@@ -97,7 +99,7 @@ impl General {
 
     /// The settings as lines of the definition.
     pub(crate) fn to_yaml(&self) -> String {
-        let mut yaml = String::new();
+        let mut yaml = String::from(if self.router { "router: true\n" } else { "" });
         if let Some((_, ConnectionSync { interface, id })) = &self.sync {
             yaml += &format!("sync: {{ interface: \"{interface}\", id: {id} }}\n");
         }

@@ -131,7 +131,10 @@ impl Table {
         let is = |word: &String, name: &str| word.rsplit('/').next() == Some(name);
         let start = words.iter().position(|word| is(word, "ipvsadm")).map(|at| at + 1);
         let is_bare = words.first().is_some_and(|word| word.starts_with('-'));
-        let words = match start {
+        // `chkconfig ipvsadm on` only names the program.
+        let is_named =
+            |at: usize| words.get(at).is_some_and(|word| word.starts_with(|c: char| c.is_ascii_alphabetic()));
+        let words = match start.filter(|start| !is_named(*start)) {
             Some(start) => &words[start..],
             None if is_bare => words,
             None if words.iter().any(|word| is(word, "ipvsadm-restore")) => {

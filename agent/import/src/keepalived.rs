@@ -28,6 +28,11 @@ use syntax::Statement;
 ///
 /// If nothing in the file can be converted, with the reasons.
 pub fn keepalived(text: &str) -> Result<Imported, Faults> {
+    if let Some(line) = text.lines().position(is_of_template) {
+        let what =
+            "this is a template, without its values: import the file that it makes, as a director has it";
+        return Err(Faults(vec![Note::new(line + 1, what)]));
+    }
     let mut lost = Vec::new();
     let statements = syntax::parse(text, &mut lost);
     let named = |keyword: &'static str| {
@@ -64,6 +69,19 @@ pub fn keepalived(text: &str) -> Result<Imported, Faults> {
         return Err(Faults(source.lost));
     }
     assemble(source)
+}
+
+/// Whether a line has a placeholder or an instruction of Jinja, ERB, Go or shell templates.
+fn is_of_template(line: &str) -> bool {
+    let line = line.trim_start();
+    !line.starts_with(['#', '!'])
+        && (["{{", "{%", "<%"].iter().any(|mark| line.contains(mark)) || has_default(line))
+}
+
+/// Whether a line has a `${NAME:-DEFAULT}`.
+fn has_default(line: &str) -> bool {
+    let mut names = line.split("${").skip(1).filter_map(|rest| rest.split('}').next());
+    names.any(|name| name.contains(":-"))
 }
 
 /// State of the reader.

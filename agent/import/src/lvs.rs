@@ -21,6 +21,8 @@ pub(crate) struct Virtual {
     /// Name in the source, if any.
     pub(crate) name: Option<String>,
     pub(crate) target: Target,
+    /// Protocol of the packets that have a mark, as far as the source says it.
+    pub(crate) marked: Protocol,
     pub(crate) scheduler: Scheduler,
     pub(crate) flags: Vec<Flag>,
     pub(crate) persistence: Option<Duration>,
@@ -40,6 +42,7 @@ impl Virtual {
             line,
             name: None,
             target,
+            marked: Protocol::Tcp,
             // The default of ipvsadm and keepalived.
             scheduler: Scheduler::Wlc,
             flags: Vec::new(),

@@ -1,8 +1,10 @@
 use onemac_definition::{
-    AllFailed, Backends, Bytes, Check, CheckKind, Definition, Mode, Quorum, ServerAddress, Service,
+    AllFailed, Backends, Bytes, Check, CheckKind, Definition, Mode, Protocol, Quorum, ServerAddress, Service,
 };
 
 use crate::{Imported, ipvsadm, keepalived};
+
+mod vrrp;
 
 fn faults(read: fn(&str) -> Result<Imported, crate::Faults>, text: &str) -> String {
     read(text).map(|imported| imported.yaml).unwrap_err().at("f")
@@ -239,6 +241,23 @@ fn while_all_servers_fail_nobody_gets_clients_but_the_sorry_server() {
         let (definition, _) = read(keepalived, &virtual_server(sorry, "TCP_CHECK {\n}"));
         assert_eq!(definition.services[0].all_failed, all_failed);
     }
+    // The same where each server has a check of its own.
+    let two = "TCP_CHECK {\n}\n}\nreal_server 10.0.0.2 80 {\nSMTP_CHECK {\n}";
+    let (definition, _) = read(keepalived, &virtual_server("", two));
+    assert_eq!(backends(&definition.services[0]).check, None);
+    assert_eq!(definition.services[0].all_failed, AllFailed::Silent);
+}
+
+#[test]
+fn a_template_is_named() {
+    for text in [
+        "# {{ x }}\nvrrp_instance a {\nstate {{ state }}\n}\n",
+        "\n!\n{% for vip in vips %}\n",
+        "\n\nstate ${A:-b}\n",
+    ] {
+        let told = keepalived(text).unwrap_err().at("f");
+        assert!(told.starts_with("f:3: this is a template"), "{told}");
+    }
 }
 
 #[test]
@@ -342,64 +361,6 @@ fn instance(name: &str, settings: &str, address: &str) -> String {
     format!("vrrp_instance {name} {{\ninterface eth0\n{settings}\nvirtual_ipaddress {{\n{address}\n}}\n}}\n")
 }
 
-#[test]
-fn two_families_are_one_cluster_and_its_scripts_decide() {
-    let peers = |net: &str| {
-        format!(
-            "unicast_src_ip {net}1\nunicast_peer {{\n{net}2\n{net}3\n}}\ntrack_script {{\nalive\n}}\nstate MASTER"
-        )
-    };
-    let text = "vrrp_script alive {\nscript \"killall -0 proxy\"\ninterval 2\nuser bob\n}\n".to_owned()
-        + &instance("four", &peers("192.0.2.1"), "192.0.2.80/24")
-        + &instance("six", &peers("2001:db8::1"), "2001:db8::80");
-    let (definition, told) = read(keepalived, &text);
-    assert_eq!((definition.hosts.len(), definition.vips.len(), told.as_str()), (3, 2, ""));
-    let [service] = &definition.services[..] else { panic!("{:?}", definition.services) };
-    assert_eq!((service.mode, service.preempt), (Mode::Single, true));
-    let check = service.check.as_ref().unwrap();
-    let command = ["/usr/bin/env", "killall", "-0", "proxy"].map(String::from).to_vec();
-    assert_eq!(check.kind, CheckKind::Exec { command, user: Some("bob".into()) });
-}
-
-#[test]
-fn crossed_priorities_are_a_host_for_each_address() {
-    let text = instance("north", "state MASTER\npreempt_delay 60", "192.0.2.10")
-        + &instance("south", "state BACKUP", "192.0.2.20");
-    let (definition, told) = read(keepalived, &text);
-    let order = |name: &str| {
-        let service = definition.service(name).unwrap();
-        let hosts: Vec<&str> = service.hosts.iter().map(|host| host.name.as_str()).collect();
-        (service.vips[0].to_string(), hosts.join(" "), service.preempt)
-    };
-    // The order of the definition's own list is the same as none.
-    assert_eq!(order("north"), ("192.0.2.10".into(), String::new(), true));
-    assert_eq!(definition.service("north").unwrap().preempt_delay.unwrap().as_secs(), 60);
-    assert_eq!(order("south"), ("192.0.2.20".into(), "director2 director1".into(), true));
-    assert_eq!(told, "");
-}
-
-/// Directors serve their virtual servers together, and one at a time has what else the instance has.
-#[test]
-fn what_has_no_virtual_server_is_held_by_one_host() {
-    let script = "vrrp_script s {\nscript /bin/true\nuser bob\n}\n";
-    let tracked = "state MASTER\ntrack_script {\ns\n}";
-    let all = script.to_owned() + &instance("one", tracked, "192.0.2.1") + &virtual_server("", "");
-    let (definition, told) = read(keepalived, &all);
-    assert_eq!(definition.services.len(), 1);
-    assert!(told.lines().count() == 1 && told.starts_with("f:5: `track_script`"), "{told}");
-    let (definition, told) = read(keepalived, &all.replace("192.0.2.1\n}\n}", "192.0.2.1\n192.0.2.2\n}\n}"));
-    let rest = definition.service("default").unwrap();
-    assert_eq!((rest.mode, rest.check.is_some(), told.as_str()), (Mode::Single, true, ""));
-}
-
-#[test]
-fn an_address_on_another_device_is_told_and_left_out() {
-    let other = instance("in", "", "10.0.0.1/24").replace("eth0", "eth1");
-    let (definition, told) = read(keepalived, &(instance("out", "", "192.0.2.1") + &other));
-    assert_eq!(definition.vips.len(), 1);
-    assert!(told.contains("f:12: 10.0.0.1 is on the device eth1"), "{told}");
-}
-
 /// A mark gets the servers' port. If all directors are servers too, each serves its own clients.
 #[test]
 fn directors_that_are_servers_are_local_and_the_marks_port_is_theirs() {
@@ -425,6 +386,56 @@ fn directors_that_are_servers_are_local_and_the_marks_port_is_theirs() {
     }
 }
 
+/// The second mark's own port is unknown, since the first has that of the servers.
+#[test]
+fn servers_behind_a_mark_keep_their_port() {
+    let text = "-A -f 1\n-a -f 1 -r 10.0.0.1:80 -m\n-A -f 2\n-a -f 2 -r 10.0.0.2:80 -m\n";
+    let (definition, _) = read(ipvsadm, text);
+    let ports: Vec<_> = definition.services.iter().map(|s| (s.mode, backends(s).servers[0].port)).collect();
+    assert_eq!(ports, [(Mode::Shared, None), (Mode::Off, Some(80))]);
+}
+
+/// A mark may be that of UDP's packets, whatever the virtual server says.
+#[test]
+fn a_marks_packets_have_the_protocol_of_its_virtual_server() {
+    for (written, protocol) in [("UDP", Protocol::Udp), ("TCP", Protocol::Tcp)] {
+        let text = format!(
+            "virtual_server fwmark 3 {{\nprotocol {written}\nops\nlb_kind DR\nreal_server 10.0.0.1 53 {{\n}}\n}}\n"
+        );
+        let (definition, told) = read(keepalived, &text);
+        let service = &definition.services[0];
+        assert_eq!((service.protocols.as_slice(), service.mode), (&[protocol][..], Mode::Shared));
+        assert_eq!((backends(service).flags.len(), told.as_str()), (1, ""));
+    }
+}
+
+#[test]
+fn a_flag_that_keepalived_ignores_is_not_carried_over() {
+    for (written, flags, notes) in [
+        ("lb_algo mh\nsh-fallback", 0, 1),
+        ("sh-port\nlb_algo sh", 0, 1),
+        ("lb_algo sh\nsh-port", 1, 0),
+        ("lb_algo mh\nmh-port", 1, 0),
+        ("protocol TCP\nops", 0, 0),
+    ] {
+        let (definition, told) = read(keepalived, &virtual_server(written, ""));
+        let found = (backends(&definition.services[0]).flags.len(), told.lines().count());
+        assert_eq!(found, (flags, notes), "{written}: {told}");
+    }
+}
+
+#[test]
+fn a_command_that_only_names_the_program_is_none_of_its_own() {
+    let table = "-A -t 192.0.2.1:80\n-a -t 192.0.2.1:80 -r 10.0.0.1\n";
+    let (_, told) = read(ipvsadm, &format!("{table}chkconfig ipvsadm on\n"));
+    assert!(
+        told.lines().count() == 1 && told.starts_with("f:3: the commands that are not ipvsadm's"),
+        "{told}"
+    );
+    let (_, told) = read(ipvsadm, &format!("{table}ipvsadm \u{2013}A -t 192.0.2.1:81\n"));
+    assert!(told.contains('\u{2013}'), "{told}");
+}
+
 #[test]
 fn a_file_that_is_not_there_is_asked_for() {
     let text = virtual_server("include web.conf", "");
@@ -438,6 +449,7 @@ fn a_dead_server_is_found_as_soon_as_by_keepalived() {
         ("TCP_CHECK {\nconnect_timeout 2\n}", 2000, 2000, 2),
         ("TCP_CHECK {\nconnect_timeout 2\nretry 3\ndelay_before_retry 3.5\n}", 3500, 2000, 4),
         ("TCP_CHECK {\nretry 0\n}", 30_000, 5000, 1),
+        ("HTTP_GET {\nurl {\npath /\n}\nnb_get_retry 5\n}", 5000, 5000, 6),
         ("MISC_CHECK {\nmisc_path /bin/true\n}", 30_000, 30_000, 1),
         ("MISC_CHECK {\nmisc_path /bin/true\nmisc_timeout 40\n}", 40_000, 40_000, 1),
     ] {

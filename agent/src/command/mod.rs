@@ -19,6 +19,7 @@ mod status;
 mod top;
 mod verdict;
 
+pub(crate) use self::inspect::whole_status;
 pub use self::run::runtime;
 
 use std::fs;
@@ -26,11 +27,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::CommandFactory;
 use onemac_definition::{Method, Mode, Server, ServerAddress, Service};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cli::{Cli, Command};
+use crate::cli::{Command, complete};
 use crate::daemon::{self, Lock};
 use crate::failure::{Failure, Result};
 use crate::messages::AdminCommand;
@@ -103,9 +103,7 @@ pub fn execute(command: Command) -> Result<()> {
         Command::Realserver { action } => realserver::execute(&action),
         Command::Import { source } => import::import(&source),
         Command::Completions { shell } => {
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Cli::command(), "onemac", &mut script);
-            print!("{}", String::from_utf8_lossy(&script));
+            print!("{}", complete::script(shell).map_err(Failure::failed)?);
             Ok(())
         }
         Command::Man { command, to } => man::man(&command, to.as_deref()),

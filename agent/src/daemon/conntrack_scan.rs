@@ -1,6 +1,6 @@
 //! Conntrack scans: while slices that have moved on may have connections left, all tracked connections are listed now and then.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::thread;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use onemac_core::node::{ConntrackScan, Node};
 use onemac_core::report::{Claims, Left};
 use onemac_core::time::Time;
 use onemac_core::view::DefinitionId;
-use onemac_definition::{Definition, Protocol};
+use onemac_definition::Definition;
+use onemac_rules::Protocol;
 use onemac_rules::netlink::{Connection, Netfilter as Rules};
 use tokio::sync::mpsc;
 
@@ -145,13 +146,19 @@ fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSende
     while let Ok(Scan { definition, seed, id, with_clients }) = inbox.recv() {
         let at = clock::now();
         let connections = socket.take().map_or_else(Rules::open, Ok).and_then(|mut rules| {
-            let connections = rules.connections(&definition.vips)?;
+            let connections = rules.connections(&definition.vips, definition.router)?;
             socket = Some(rules);
             Ok(connections)
         });
         let found = connections.inspect_err(|error| tracing::debug!("{error}")).ok();
         let found = found.map(|mut connections| {
-            connections.retain(|c| is_from_outside(&definition.vips, c.client));
+            let own = if definition.router { setup::own_addresses() } else { BTreeSet::new() };
+            let sessions = setup::follow(&definition).sessions;
+            connections.retain(|c| {
+                let stays = || c.is_live() && sessions.contains(service_of(&definition, c));
+                is_from_outside(&definition.vips, &own, (c.client, c.vip))
+                    && (c.protocol == Protocol::Tcp || stays())
+            });
             let slice = |c: &Connection| place(&definition, seed, c);
             let clients = with_clients.then(|| (id, clients(&connections, slice)));
             (living(&connections, slice), clients)
@@ -162,10 +169,10 @@ fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSende
     }
 }
 
-/// Whether a client's connections come by the wire. This host's own, such as health checks, come from the shared address itself
-/// and need no slice.
-fn is_from_outside(vips: &[IpAddr], client: IpAddr) -> bool {
-    !vips.contains(&client)
+/// Whether a connection comes by the wire, to a shared address or through this host. This host's own, such as health checks, come
+/// from the shared address itself and need no slice. `own` are this host's addresses, where it is a router.
+fn is_from_outside(vips: &[IpAddr], own: &BTreeSet<IpAddr>, (client, to): (IpAddr, IpAddr)) -> bool {
+    !vips.contains(&client) && (vips.contains(&to) || !own.contains(&client) && !own.contains(&to))
 }
 
 /// Sums up the living connections by service and slice.
@@ -187,9 +194,17 @@ fn clients(connections: &[Connection], place: impl Fn(&Connection) -> (String, u
     clients
 }
 
+fn service_of<'a>(definition: &'a Definition, connection: &Connection) -> &'a str {
+    let protocol = match connection.protocol {
+        Protocol::Tcp => onemac_definition::Protocol::Tcp,
+        Protocol::Udp => onemac_definition::Protocol::Udp,
+    };
+    setup::service_at(definition, connection.vip, protocol, connection.port)
+}
+
 /// Returns service and slice of a connection.
 fn place(definition: &Definition, seed: u32, connection: &Connection) -> (String, u32) {
-    let service = setup::service_at(definition, connection.vip, Protocol::Tcp, connection.port);
+    let service = service_of(definition, connection);
     let (client, port) = (connection.client, Some(connection.client_port));
     let slice = setup::affinity(definition, service).slice_of(client, port, definition.slices, seed);
     (service.to_owned(), slice)
@@ -214,10 +229,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_health_check_is_no_client() {
-        let vip = IpAddr::from([192, 0, 2, 53]);
-        assert!(is_from_outside(&[vip], [198, 51, 100, 7].into()));
-        assert!(!is_from_outside(&[vip], vip));
+    fn this_host_s_own_connections_are_no_clients() {
+        let [vip, own, client, server] =
+            [[192, 0, 2, 53], [192, 0, 2, 11], [198, 51, 100, 7], [203, 0, 113, 9]].map(IpAddr::from);
+        for (from, to, is_client) in [
+            (client, vip, true),
+            (vip, vip, false),
+            (client, server, true),
+            (client, own, false),
+            (own, server, false),
+        ] {
+            assert_eq!(is_from_outside(&[vip], &[vip, own].into(), (from, to)), is_client, "{from} to {to}");
+        }
     }
 
     /// A scan that took a second is followed by a pause of ten, even if another one is urgent.

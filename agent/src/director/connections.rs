@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use onemac_definition::{Method, ServerAddress, Service};
-use onemac_rules::netlink::{Error, Lost, Netfilter};
-use onemac_rules::{Forward, KeptConnection};
+use onemac_rules::netlink::{Connection, Error, Lost, Netfilter};
+use onemac_rules::{Forward, KeptConnection, Protocol};
 
 use super::astray::{Slots, as_connection};
 use super::ipvs::Carried;
@@ -96,7 +96,8 @@ pub fn count(
         }
     }
     if with(Method::Nat).next().is_some() {
-        for connection in rules.connections(vips)?.iter().filter(|connection| connection.is_live()) {
+        let is_live = |connection: &&Connection| connection.protocol == Protocol::Tcp && connection.is_live();
+        for connection in rules.connections(vips, false)?.iter().filter(is_live) {
             let (address, port) = connection.server;
             let kept = KeptConnection {
                 client: (connection.client, connection.client_port),

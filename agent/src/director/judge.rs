@@ -9,7 +9,7 @@ use std::time::Duration;
 use onemac_checks::{Job, Outcome, Target};
 use onemac_core::health::{Change, Health, Rules, State};
 use onemac_core::time::Time;
-use onemac_definition::{Check, Engine, Method, Protocol, ServerAddress, Service};
+use onemac_definition::{AllFailed, Check, Engine, Method, Protocol, ServerAddress, Service};
 use onemac_rules::Forward;
 
 use super::changes::{self, Changes};
@@ -304,7 +304,10 @@ impl Judge {
             }
             let begins = !self.tried.contains(&service.name);
             let targets = pool::targets(backends, &servers);
-            let last_resort = pool::last_resort(backends, &servers).filter(|_| !begins);
+            let is_silent = service.all_failed == AllFailed::Silent && backends.sorry.is_none();
+            let last_resort = pool::last_resort(backends, &servers)
+                .filter(|_| !begins)
+                .map(|all| if is_silent { "nobody (`all_failed: silent`)".into() } else { all });
             let answering = format!("{healthy} of its {} real servers answer this host", listed.len());
             let why = match &last_resort {
                 _ if begins => UNTRIED.to_owned(),

@@ -148,6 +148,16 @@ impl Site<'_> {
                 format!("ip link set {name} mtu 1500, then put its IPv6 address back"),
             );
         }
+        if self.definition.router {
+            match sysctl::ensure_forwards(name, &self.definition.vips) {
+                Ok(()) => report.good("this host forwards", "the shared addresses are its clients' router"),
+                Err(error) => report.bad(
+                    "this host does not forward",
+                    error.to_string(),
+                    "until then the other hosts forward all clients",
+                ),
+            }
+        }
         match inside::default_routes().await {
             Ok(found) => self.judge_default_routes(report, found),
             Err(error) => {

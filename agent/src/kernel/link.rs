@@ -38,6 +38,8 @@ const LEAVE: Duration = Duration::from_millis(50);
 /// The network devices of this host.
 pub struct Links {
     handle: Mutex<Handle>,
+    /// Held while the kernel makes a list: for each connection it makes one at a time, and refuses others (EBUSY).
+    lists: tokio::sync::Mutex<()>,
     /// Runtime of all requests about devices.
     pub runtime: runtime::Handle,
 }
@@ -166,7 +168,7 @@ impl Links {
     pub fn open() -> Result<Self> {
         let runtime = device_thread().map_err(cannot_open)?;
         let handle = connect(&runtime).map_err(cannot_open)?;
-        Ok(Links { handle: Mutex::new(handle), runtime })
+        Ok(Links { handle: Mutex::new(handle), lists: tokio::sync::Mutex::default(), runtime })
     }
 
     /// Opens another connection to the kernel: one that has failed, or has lost an answer, stays broken.
@@ -308,23 +310,6 @@ impl Links {
         self.handle().link().set(message).execute().await.map_err(|error| errno(&error))
     }
 
-    /// Returns the names of other programs' macvlan, macvtap and ipvlan devices on this one. Those in other namespaces are not
-    /// listed.
-    pub async fn beside_shared(&self, index: u32) -> Result<Vec<String>> {
-        let is_on = |link: &&LinkMessage| link.attributes.contains(&LinkAttribute::Link(index));
-        let names = self
-            .all()
-            .await?
-            .iter()
-            .filter(is_on)
-            .filter(|link| is_sibling(link))
-            .filter_map(name_of)
-            .collect();
-        let is_ours = |name: &String| [super::SHARED_DEVICE, super::GATEWAY_DEVICE].contains(&name.as_str());
-        let names: Vec<String> = names;
-        Ok(names.into_iter().filter(|name| !is_ours(name)).collect())
-    }
-
     /// Returns the devices that have an XDP program.
     pub async fn with_xdp(&self) -> Result<Vec<Device>> {
         Ok(self.all().await?.iter().map(device).filter(|device| device.xdp.is_some()).collect())
@@ -417,6 +402,16 @@ impl Links {
             .map_err(|e| netlink_failure(&format!("remove {address} from {name}"), &e, advice))
     }
 
+    /// Returns the addresses of a device from which it speaks: neither shared, nor of the link alone, nor given up.
+    pub async fn own_addresses(&self, index: u32, shared: &[IpAddr]) -> Result<Vec<IpAddr>> {
+        let given_up = AddressHeaderFlags::Deprecated | AddressHeaderFlags::Tentative;
+        let speaks = |m: &&AddressMessage| {
+            m.header.scope == AddressScope::Universe && !m.header.flags.intersects(given_up)
+        };
+        let held = self.addresses(Some(index)).await?;
+        Ok(held.iter().filter(speaks).filter_map(address_of).filter(|a| !shared.contains(a)).collect())
+    }
+
     /// Lists every address of this host with its device.
     pub async fn held_addresses(&self) -> Result<Vec<(IpAddr, String)>> {
         let links = self.all().await?;
@@ -470,12 +465,18 @@ impl Links {
         Ok(())
     }
 
+    /// Waits until the kernel makes no list for this connection; another may be asked for while the result lives.
+    pub(super) async fn alone(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.lists.lock().await
+    }
+
     async fn find(&self, name: &str) -> Result<Option<LinkMessage>> {
         // All are listed, because asking by name fails if there is none.
         Ok(self.all().await?.into_iter().find(|l| name_of(l).as_deref() == Some(name)))
     }
 
-    async fn all(&self) -> Result<Vec<LinkMessage>> {
+    pub(super) async fn all(&self) -> Result<Vec<LinkMessage>> {
+        let _alone = self.alone().await;
         let links = self.handle().link().get().execute().try_collect().await;
         links.map_err(|e| netlink_failure("list the devices", &e, "see ip link"))
     }
@@ -485,6 +486,7 @@ impl Links {
         if let Some(index) = index {
             request = request.set_link_index_filter(index);
         }
+        let _alone = self.alone().await;
         let addresses = request.execute().try_collect().await;
         addresses.map_err(|e| netlink_failure("list the addresses", &e, "see ip addr"))
     }
@@ -514,13 +516,6 @@ fn address_of(message: &AddressMessage) -> Option<IpAddr> {
     local.or(peer).filter(|_| known)
 }
 
-/// Whether the device sends frames past the rules of the one below it, to its own kind.
-fn is_sibling(link: &LinkMessage) -> bool {
-    let kinds = [InfoKind::MacVlan, InfoKind::MacVtap, InfoKind::IpVlan, InfoKind::IpVtap];
-    let has_kind = |info: &LinkInfo| matches!(info, LinkInfo::Kind(kind) if kinds.contains(kind));
-    link.attributes.iter().any(|a| matches!(a, LinkAttribute::LinkInfo(infos) if infos.iter().any(has_kind)))
-}
-
 fn is_macvlan(link: &LinkMessage) -> bool {
     link.attributes.iter().any(|a| match a {
         LinkAttribute::LinkInfo(infos) => {
@@ -530,7 +525,7 @@ fn is_macvlan(link: &LinkMessage) -> bool {
     })
 }
 
-fn device(link: &LinkMessage) -> Device {
+pub(super) fn device(link: &LinkMessage) -> Device {
     let flags = link.header.flags;
     let mut device = Device {
         index: link.header.index,

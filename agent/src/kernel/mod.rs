@@ -7,15 +7,18 @@
 mod attached;
 pub mod conflict;
 pub mod conntrack;
+mod cut;
 pub mod device_modes;
 pub mod discovery;
 pub mod ethtool;
 pub mod frame_watch;
 mod gate;
+mod guests;
 pub mod inside;
 pub mod link;
 mod membership;
 pub mod netfilter;
+mod own_programs;
 pub mod packet;
 pub mod packet_filter;
 mod packet_path;
@@ -39,6 +42,7 @@ use self::gate::Gate;
 use self::link::{Device, Links, ServiceDevice};
 pub use self::netfilter::Leftover;
 use self::netfilter::{Committed, Netfilter, Shared};
+pub use self::own_programs::{HERE_TABLE, TABLE as PROGRAMS_TABLE};
 use self::packet_path::PacketPath;
 pub use self::packet_path::{IPV6_MTU, PathState};
 use self::reverse_path::ReversePath;
@@ -214,6 +218,7 @@ impl Kernel {
         path.replaced = true;
         self.ensure_patiently(&mut path).await?;
         if !gone.is_empty() {
+            self.links.forget_ways_out(&wanted.vips).await?;
             let based = path.based.take();
             self.netfilter.rebase(wanted, Sources::new()).await?;
             path.based = based;
@@ -277,6 +282,13 @@ impl Kernel {
         Ok(())
     }
 
+    /// Leaves this host's own programs to the kernel, until the next check.
+    pub async fn forget_ways_out(&self) {
+        if let Err(error) = self.links.forget_ways_out(&[]).await {
+            tracing::warn!("{error}");
+        }
+    }
+
     /// Returns the mode and the counter of the XDP program.
     pub fn xdp(&self) -> xdp::Told {
         self.xdp.tell()
@@ -293,6 +305,7 @@ impl Kernel {
         if let Ok(Some(device)) = self.links.by_index(service.index).await {
             xdp::detach(&self.links, &device).await;
         }
+        let ways_out = self.links.forget_ways_out(&[]).await;
         let gateway = self.links.remove(GATEWAY_DEVICE).await;
         let device = gateway.and(self.links.remove(SHARED_DEVICE).await).map(drop);
         // The rules that mask the device must stand for as long as it exists.
@@ -301,7 +314,7 @@ impl Kernel {
             Err(_) => Ok(()),
         };
         let sysctls = self.sysctls.lock().unwrap_or_else(PoisonError::into_inner).restore();
-        [device, rules, sysctls].into_iter().filter_map(std::result::Result::err).collect()
+        [ways_out, device, rules, sysctls].into_iter().filter_map(std::result::Result::err).collect()
     }
 }
 
@@ -332,6 +345,7 @@ pub async fn clean(run_dir: &Path, warnings: &Warnings) -> Result<Cleaned> {
     for device in links.with_xdp().await? {
         xdp::detach(&links, &device).await;
     }
+    links.forget_ways_out(&[]).await?;
     links.remove(GATEWAY_DEVICE).await?;
     let device = links.remove(SHARED_DEVICE).await?;
     let rules = netfilter::remove_left_over().await?;

@@ -37,6 +37,9 @@ pub const IPV6_MTU: u32 = 1280;
 /// Key of the warning that the service device does not take IPv6.
 const IPV6: &str = "IPv6";
 
+/// Key of the warning that own programs have no way to other hosts.
+const PROGRAMS: &str = "own programs";
+
 /// Repairs within this time that show that another program works against the agent; that ends after the same time without a
 /// repair.
 const FIGHT: (usize, Duration) = (20, Duration::from_secs(10));
@@ -120,6 +123,9 @@ impl Kernel {
         let mut repairs = Vec::new();
         let service = self.follow(path).await?;
         let takes_v6 = self.judge_ipv6(&path.wanted.vips, &service)?;
+        if path.wanted.router {
+            sysctl::ensure_forwards(&service.name, &path.wanted.vips)?;
+        }
         let shared = self.shared_device(path, &service, &mut repairs).await?;
         let gateway = gateway_device(&self.links, &mut path.wanted).await?;
         self.gate.stand_on(indices(&shared, &gateway));
@@ -193,6 +199,15 @@ impl Kernel {
             repairs.extend(self.links.set_addresses(name, device.index, addresses).await?);
         }
         path.membership.report(&path.wanted, &path.service);
+        // Without these ways, this host's own programs ask this host; clients notice nothing.
+        match self.links.lead_programs(&all[0].addresses, &path.service, cluster_mac).await {
+            Ok(()) => drop(self.warnings.clear(PROGRAMS)),
+            Err(error) => self.warnings.raise(
+                PROGRAMS,
+                format!("this host's own programs reach no other host by the shared addresses: {error}"),
+                "the kernel needs routing rules (CONFIG_IP_MULTIPLE_TABLES)",
+            ),
+        }
         Ok(repairs)
     }
 

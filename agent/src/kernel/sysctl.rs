@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{ErrorKind, Read};
+use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -194,6 +195,28 @@ pub fn whereabouts() -> (String, String) {
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().into();
     let namespace = fs::read_link("/proc/self/ns/net").unwrap_or_default();
     (boot, namespace.display().to_string())
+}
+
+/// Fails if this host drops what clients of such addresses send it to forward by this device. The agent leaves these settings to
+/// the operator: it does not know where the host may forward to.
+pub fn ensure_forwards(device: &str, vips: &[IpAddr]) -> Result<()> {
+    for (is_v4, version, all) in
+        [(true, "ipv4", "ipv4.ip_forward"), (false, "ipv6", "ipv6.conf.all.forwarding")]
+    {
+        let is_needed = vips.iter().any(|vip| vip.is_ipv4() == is_v4);
+        if is_needed && read(&format!("net/{version}/conf/{device}/forwarding"))? == 0 {
+            return Err(Failure::failed(format_args!(
+                "this host is to be its clients' router (`router: true`), and does not forward: sysctl -w net.{all}=1, and \
+                 write it to /etc/sysctl.d"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Lets a network namespace without an operator forward everything.
+pub fn forward_all() -> Result<()> {
+    write("net/ipv4/ip_forward", 1).and(write("net/ipv6/conf/all/forwarding", 1))
 }
 
 /// Whether this path is the forwarding of one device while that of all devices is on.

@@ -9,7 +9,7 @@ use onemac_definition::Xdp;
 use onemac_rules::Wanted;
 use rtnetlink::{LinkUnspec, LinkVeth, new_connection};
 
-use super::Kernel;
+use super::{Kernel, sysctl};
 use crate::failure::Failure;
 use crate::warnings::Warnings;
 
@@ -45,6 +45,9 @@ fn within(wanted: Wanted, hosts: &[IpAddr]) -> Trial {
     let run_dir = std::env::temp_dir().join(format!("onemac-trial-{}", std::process::id()));
     if let Err(error) = std::fs::create_dir(&run_dir) {
         return Trial::NotTried(format!("cannot make {}: {error}", run_dir.display()));
+    }
+    if let Some(error) = wanted.router.then(sysctl::forward_all).and_then(Result::err) {
+        return Trial::NotTried(error.to_string());
     }
     let tried = runtime.block_on(async {
         let below = wanted.gateway.as_ref().map(|gateway| gateway.device.as_str());

@@ -116,8 +116,11 @@ fn verdict(s: &Status, troubles: usize) -> String {
         1 => ("ill", "!", "One thing needs you".to_owned()),
         n => ("ill", "!", format!("{n} things need you")),
     };
-    let all = s.hosts.len();
-    format!(r#"<p class="verdict {class}"><b>{mark}</b> {word}. {alive} of {all} hosts are alive.</p>"#)
+    let heard = match s.hosts.len() {
+        all if alive <= 1 && all > 1 => format!("{} hears no other host", Text(&s.host)),
+        all => format!("{alive} of {all} hosts are alive"),
+    };
+    format!(r#"<p class="verdict {class}"><b>{mark}</b> {word}. {heard}.</p>"#)
 }
 
 fn problem(trouble: &Trouble) -> String {
@@ -172,7 +175,15 @@ fn ring(s: &Status, service: &Service) -> String {
         0 => String::new(),
         n => format!(r#"<tspan x="0" dy="15">{n} moving</tspan>"#),
     };
-    let nobody = if from == 0.0 { r#"<tspan x="0" dy="15">nobody</tspan>"# } else { "" };
+    let answers = |h: &Host| {
+        h.slices.get(&service.name).is_some_and(|slices| *slices > 0)
+            && h.services.get(&service.name).is_none_or(|standing| standing.healthy)
+    };
+    let nobody = match from {
+        0.0 => r#"<tspan x="0" dy="15">nobody</tspan>"#,
+        _ if !s.hosts.iter().any(answers) => r#"<tspan class="ill" x="0" dy="15">ill everywhere</tspan>"#,
+        _ => "",
+    };
     format!(
         r#"<svg viewBox="-150 -112 300 224" role="img" aria-label="{}: {}">
 <circle class="nobody" r="{BAND}"/>

@@ -295,6 +295,8 @@ pub enum Place {
     Postrouting,
     /// inet: packets that this host has made.
     Output,
+    /// inet: the same, and what gets another mark here finds another route.
+    Rerouting,
     /// inet: the first packets of connections that have come in, where their destination may be changed.
     Translation,
     /// inet: the same packets just before they leave, where their source may be changed.

@@ -64,6 +64,10 @@ pub enum Statement {
     Assured,
     /// `ct direction reply`: goes on with packets from the end that did not open the connection.
     Answering,
+    /// `ct label set 110`: marks the connection as one that this host's own program has begun with this host.
+    BeginHere,
+    /// `ct label 110`: goes on with packets of such a connection.
+    BegunHere,
     /// `ct status dnat`: goes on with packets of a connection whose destination was translated.
     Translated,
     /// `dnat to address`, or `address:port`: the connection's packets go there from now on. The end of the rule.
@@ -139,6 +143,8 @@ pub enum Expr {
     PacketType,
     /// `meta mark`.
     Mark,
+    /// `meta skgid`: the group of the process whose socket sends the packet.
+    SocketGroup,
     /// `meta protocol`: the frame's protocol.
     Protocol,
     /// `ip frag-off & 0x3fff`: zero in packets that are not fragments.

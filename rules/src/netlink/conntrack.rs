@@ -1,4 +1,4 @@
-//! The TCP connections that conntrack knows, as the kernel dumps them (linux/netfilter/nfnetlink_conntrack.h).
+//! The TCP connections and UDP sessions that conntrack knows, as the kernel dumps them (linux/netfilter/nfnetlink_conntrack.h).
 //!
 //! Callers wait until a slice has no connections left here, or delete entries that lead to lost real servers. The
 //! request itself makes the kernel load conntrack, so it is not for clusters without tracked services.
@@ -11,15 +11,18 @@ use std::{
 use nftnl::nftnl_sys::libc;
 
 use super::{Error, error::Object, socket::Socket};
+use crate::Protocol;
 
-/// A TCP connection from a client to a shared address.
+/// A TCP connection from a client to a shared address, or a UDP session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connection {
+    /// TCP or UDP.
+    pub protocol: Protocol,
     /// The client.
     pub client: IpAddr,
     /// Its port.
     pub client_port: u16,
-    /// The shared address.
+    /// The shared address; another one if the connection is forwarded for a client whose router this is.
     pub vip: IpAddr,
     /// The port of the service.
     pub port: u16,
@@ -27,7 +30,7 @@ pub struct Connection {
     pub server: (IpAddr, u16),
     /// Address and port to which the server sends its answers.
     pub answered: (IpAddr, u16),
-    /// How far the connection is, as conntrack sees it.
+    /// How far the connection is, as conntrack sees it; none for a session.
     pub state: TcpState,
     /// Whether this host has answered.
     pub replied: bool,
@@ -133,15 +136,21 @@ const IPPROTO_UDP: u8 = 17;
 /// struct nfgenmsg, before the attributes: family, version, resource.
 const NFGENMSG: usize = 4;
 
-/// Asks the kernel for all connections to these addresses.
-pub(super) fn connections(socket: &mut Socket, vips: &[IpAddr]) -> Result<Vec<Connection>, Error> {
+/// Asks the kernel for all connections to these addresses; with `others` for those to any address.
+pub(super) fn connections(
+    socket: &mut Socket,
+    vips: &[IpAddr],
+    others: bool,
+) -> Result<Vec<Connection>, Error> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut found = Vec::new();
     // Both families.
     let nfgenmsg = [libc::AF_UNSPEC as u8, 0, 0, 0];
     socket.dump("list the connections", Object::Conntrack, GET, &nfgenmsg, &mut |payload| {
         let entry = payload.get(NFGENMSG..).and_then(|attributes| connection(attributes, now));
-        found.extend(entry.and_then(|connection| connection.asking_at(vips)));
+        let wanted =
+            |connection: Connection| connection.clone().asking_at(vips).or(others.then_some(connection));
+        found.extend(entry.and_then(wanted));
     })?;
     Ok(found)
 }
@@ -194,13 +203,15 @@ fn sent_to(entry: &[u8], vips: &[IpAddr], servers: &[Lost]) -> Option<Vec<u8>> {
     goes.then(|| original.to_vec())
 }
 
-/// The TCP connection that an entry is about, if it is about one.
+/// The TCP connection or UDP session that an entry is about, if it is about one.
 fn connection(attributes: &[u8], now: Duration) -> Option<Connection> {
     let original = attribute(attributes, CTA_TUPLE_ORIG)?;
     let protocol = attribute(original, CTA_TUPLE_PROTO)?;
-    if attribute(protocol, CTA_PROTO_NUM)? != [IPPROTO_TCP] {
-        return None;
-    }
+    let protocol = match attribute(protocol, CTA_PROTO_NUM)? {
+        [IPPROTO_TCP] => Protocol::Tcp,
+        [IPPROTO_UDP] => Protocol::Udp,
+        _ => return None,
+    };
     let address = |v4, v6| address(original, v4, v6);
     let port = |kind| port(original, kind);
     let reply = attribute(attributes, CTA_TUPLE_REPLY)?;
@@ -210,6 +221,7 @@ fn connection(attributes: &[u8], now: Duration) -> Option<Connection> {
     let started = attribute(attributes, CTA_TIMESTAMP).and_then(|t| attribute(t, CTA_TIMESTAMP_START));
     let started = started.and_then(|bytes| Some(u64::from_be_bytes(bytes.try_into().ok()?)));
     Some(Connection {
+        protocol,
         client: address(CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
         client_port: port(CTA_PROTO_SRC_PORT)?,
         vip: address(CTA_IP_V4_DST, CTA_IP_V6_DST)?,
@@ -290,6 +302,7 @@ mod tests {
     #[test]
     fn recorded_entries_are_read() {
         let established = Connection {
+            protocol: Protocol::Tcp,
             client: "192.0.2.101".parse().unwrap(),
             client_port: 38727,
             vip: "192.0.2.53".parse().unwrap(),
@@ -315,6 +328,7 @@ mod tests {
             ["198.51.100.7", "192.0.2.53", "10.0.0.1"].map(|address| address.parse().unwrap());
         let plain = connection(&bytes(ESTABLISHED4), NOW).unwrap();
         let seen = Connection {
+            protocol: Protocol::Tcp,
             client: server,
             client_port: 8080,
             vip: client,
@@ -350,11 +364,13 @@ mod tests {
     #[test]
     fn entries_of_other_protocols_and_pieces_of_entries_are_not_misread() {
         let entry = bytes(ESTABLISHED4);
-        let mut udp = entry.clone();
+        let mut other = entry.clone();
         let protocol = 4 + 20 + 4 + 4;
-        assert_eq!(udp[protocol], 6);
-        udp[protocol] = 17;
-        assert_eq!(connection(&udp, NOW), None);
+        assert_eq!(other[protocol], 6);
+        other[protocol] = 17;
+        assert_eq!(connection(&other, NOW).unwrap().protocol, Protocol::Udp);
+        other[protocol] = 132;
+        assert_eq!(connection(&other, NOW), None);
         for cut in 0..entry.len() {
             let _ = connection(&entry[..cut], NOW);
         }

@@ -167,10 +167,11 @@ impl Netfilter {
         Err(Error::Unsteady { attempts: READ_ATTEMPTS })
     }
 
-    /// Takes elements out of sets of a table and puts others in, all in one transaction, which fails if one of those
+    /// Takes elements out of sets of tables and puts others in, all in one transaction, which fails if one of those
     /// that are to go is not there.
-    pub(crate) fn edit(&mut self, what: &str, table: Home<'_>, edits: &[Edit]) -> Result<(), Error> {
-        self.commit(what, |transaction| edits.iter().try_for_each(|edit| transaction.edit(table, edit)))
+    pub(crate) fn edit(&mut self, what: &str, tables: &[(Home<'_>, &[Edit])]) -> Result<(), Error> {
+        let mut edits = tables.iter().flat_map(|(table, edits)| edits.iter().map(|edit| (*table, edit)));
+        self.commit(what, |transaction| edits.try_for_each(|(table, edit)| transaction.edit(table, edit)))
     }
 
     /// Puts elements in the kernel's form into maps of a table, all in one transaction.
@@ -185,12 +186,12 @@ impl Netfilter {
         })
     }
 
-    /// The TCP connections to these addresses that conntrack knows, in any state.
+    /// The TCP connections to these addresses that conntrack knows, in any state; with `others` those to any address.
     ///
     /// All entries of the network namespace are read, which takes some time if there are many. Makes the
     /// kernel load conntrack: only for hosts on which a service is tracked.
-    pub fn connections(&mut self, vips: &[IpAddr]) -> Result<Vec<Connection>, Error> {
-        conntrack::connections(&mut self.socket, vips)
+    pub fn connections(&mut self, vips: &[IpAddr], others: bool) -> Result<Vec<Connection>, Error> {
+        conntrack::connections(&mut self.socket, vips, others)
     }
 
     /// Deletes the conntrack entries that lead from these addresses to those servers, so that each client gets a server

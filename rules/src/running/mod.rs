@@ -26,6 +26,8 @@ const AT_ONCE: usize = 16_384;
 
 /// Table of the slices and the lease.
 const SERVICE: Home<'static> = Home { family: Family::Netdev, table: TABLE };
+/// Table of the rules for this host's own programs.
+const PROGRAMS: Home<'static> = Home { family: Family::Inet, table: TABLE };
 
 impl Netfilter {
     /// Changes the states of slices and the connections that live elsewhere, and renews the lease, all in one
@@ -49,7 +51,12 @@ impl Netfilter {
         let of_slices = edits.iter().skip(1).flatten();
         let elements: usize = of_slices.map(|edit| edit.out.len() + edit.into.len()).sum();
         let transactions = if elements > AT_ONCE { edits } else { vec![edits.concat()] };
-        transactions.iter().try_for_each(|edits| self.edit("change the slices", SERVICE, edits))
+        let programs = wanted::own_programs::edits(from, to);
+        let last = transactions.len() - 1;
+        transactions.iter().enumerate().try_for_each(|(n, edits)| {
+            let programs = if n == last { programs.as_slice() } else { &[] };
+            self.edit("change the slices", &[(SERVICE, edits), (PROGRAMS, programs)])
+        })
     }
 
     /// Whether the table with the mask is gone, or replaced by another; the quickest check of all.

@@ -5,6 +5,7 @@
 
 use std::{
     collections::BTreeMap,
+    net::IpAddr,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -41,12 +42,17 @@ pub struct Renewal {
     pub longest_lease: Duration,
     /// See [`Wanted::token`].
     pub token: Token,
+    /// Shared address to which the agent sends a packet with each renewal, so that this host's own programs may have a server
+    /// here that must not be two.
+    pub awake_at: Option<IpAddr>,
 }
 
 impl From<&Wanted> for Renewal {
     fn from(wanted: &Wanted) -> Self {
         let Wanted { lease, device_mac, longest_lease, token, .. } = *wanted;
-        Renewal { lease, device: wanted.device.clone(), device_mac, longest_lease, token }
+        let cuts = wanted.services.iter().any(|service| service.cut);
+        let awake_at = wanted.vips.first().copied().filter(|_| cuts);
+        Renewal { lease, device: wanted.device.clone(), device_mac, longest_lease, token, awake_at }
     }
 }
 
@@ -61,7 +67,7 @@ impl Netfilter {
         {
             return Ok(Renewed::ByPackets);
         }
-        self.edit("renew the lease", SERVICE, &[edit(to.lease, to.longest_lease)])?;
+        self.edit("renew the lease", &[(SERVICE, &[edit(to.lease, to.longest_lease)])])?;
         Ok(Renewed::ByCommit)
     }
 
@@ -85,7 +91,7 @@ impl Netfilter {
 
     /// Ends the lease: the kernel accepts nothing from now on.
     pub fn drop_lease(&mut self) -> Result<(), Error> {
-        self.edit("end the lease", SERVICE, &[edit(None, Duration::ZERO)])
+        self.edit("end the lease", &[(SERVICE, &[edit(None, Duration::ZERO)])])
     }
 
     /// Time for which the kernel goes on accepting, by its own count; `None` if it does not accept.

@@ -33,9 +33,11 @@ impl Plan<'_> {
         });
         sets.extend(self.probed("to the input rules"));
         sets.extend(self.untracked_sets());
+        sets.extend(self.addresses_of_services());
         sets.extend(self.marking_sets());
         sets.extend(self.nat_sets());
         sets.extend(self.untranslated_sets());
+        sets.extend(self.own_programs_sets());
         let mut chains = vec![
             hooked(
                 "arrival",
@@ -61,6 +63,7 @@ impl Plan<'_> {
         chains.extend(self.nat_chains());
         chains.extend(self.begun_by_servers_alone());
         chains.extend(self.untranslated());
+        chains.extend(self.own_programs());
         Table {
             family: Family::Inet,
             name: TABLE.into(),

@@ -169,23 +169,34 @@ impl Plan<'_> {
     /// Rules before delivery, for the services that are forwarded from here. `None` if there are none.
     pub(super) fn direct_first(&self) -> Option<Vec<Rule>> {
         self.forwards(Forwarding::Direct).next()?;
-        let first = |version: &Version| vec![version.is_this(), version.first.clone()];
+        // Packets that clients send by their router, for other addresses, belong to no service here.
+        let to_vip = |of: &Version| self.wanted.router.then(|| of.for_vip());
+        let first =
+            |of: &Version| [of.is_this()].into_iter().chain(to_vip(of)).chain([of.first.clone()]).collect();
         let here = Verdict::Goto(HERE.into());
         let mut rules = self.dispatch(Forwarding::Direct, DIRECTED, ("direct", &here), first);
-        let error = |version: &Version| match version.is_v4 {
-            true => Statement::In(Expr::Field(Field::IcmpType), ICMP_ERRORS.into()),
-            false => {
-                Statement::Compare(Expr::Field(Field::Icmpv6Type), Op::Lt, super::FIRST_ICMPV6_INFORMATIONAL)
-            }
+        let error = |version: &Version| {
+            let error = match version.is_v4 {
+                true => Statement::In(Expr::Field(Field::IcmpType), ICMP_ERRORS.into()),
+                false => Statement::Compare(
+                    Expr::Field(Field::Icmpv6Type),
+                    Op::Lt,
+                    super::FIRST_ICMPV6_INFORMATIONAL,
+                ),
+            };
+            to_vip(version).into_iter().chain([error]).collect::<Vec<_>>()
         };
         let quoted = |of: &Version| Expr::RawPair(of.quoted_port.protocol, of.quoted_port.port);
         let chosen = (Forwarding::Direct, "direct_errors", &here);
-        rules.extend(self.by_address(chosen, |of| vec![error(of)], quoted, quoted_set));
+        rules.extend(self.by_address(chosen, error, quoted, quoted_set));
         for version in self.versions() {
             rules.push(rule(
                 "An error about what a real server has sent: it must learn how much the path takes.",
                 "the quoted port says which service",
-                vec![error(&version), Statement::Vmap(quoted(&version), version.errors.into())],
+                error(&version)
+                    .into_iter()
+                    .chain([Statement::Vmap(quoted(&version), version.errors.into())])
+                    .collect(),
             ));
         }
         rules.push(rule("Everything else.", "", vec![goto(HERE)]));

@@ -91,17 +91,6 @@ impl Plan<'_> {
         rules
     }
 
-    /// Rule on the way in that gives accepted questions to the group to the shared device.
-    pub(super) fn asked_by_group(&self, mut which: Vec<Statement>) -> Option<Rule> {
-        let group = Value::Mac(self.wanted.cluster_mac);
-        which.extend([
-            Statement::Compare(Expr::Field(Field::EtherDaddr), Op::Eq, group),
-            Statement::SetMac(Field::EtherDaddr, self.shared_mac()),
-            accept(),
-        ]);
-        self.is_group().then(|| rule("The shared device, by its own address.", "", which))
-    }
-
     /// Rules on the way in for packets to an IPv4 group with the cluster MAC, and so to no shared address.
     pub(super) fn about_the_group(&self) -> Vec<Rule> {
         let Some(group) = joined_group(self.wanted.cluster_mac) else { return Vec::new() };

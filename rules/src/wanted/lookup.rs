@@ -13,7 +13,9 @@ const IPPROTO_ICMP: u8 = 1;
 
 impl Plan<'_> {
     pub(super) fn ingress(&self) -> Chain {
-        let mut rules: Vec<Rule> = self.sent_by_directors().into_iter().chain(self.ports_first()).collect();
+        let mut rules: Vec<Rule> = self.sent_by_directors().into_iter().collect();
+        rules.extend(self.addresses_first());
+        rules.extend(self.ports_first());
         if !self.vips4.is_empty() {
             rules.push(rule(
                 "The first look, and for most packets the last: IPv4 without options (0x45), for a shared \
@@ -99,6 +101,7 @@ impl Plan<'_> {
             ));
         }
         rules.extend(self.about_the_group());
+        rules.extend(self.for_router());
         rules.push(rule(
             "Nothing else may come in by the shared MAC: hosts that forward would forward it once each.",
             "not for a shared address",

@@ -32,10 +32,6 @@ impl Plan<'_> {
             let why = "The ports of a service that IPVS knows by a mark, or must not take for one.";
             sets.push(fixed(&ports_set(service), KeyType::ProtocolPort, keys, "ports of a service", why));
         }
-        // Translation by nftables brings these sets itself.
-        if !sets.is_empty() && !self.wanted.forwards.iter().any(|f| f.method == Forwarding::Nat) {
-            sets.extend(self.addresses_of_services());
-        }
         sets
     }
 

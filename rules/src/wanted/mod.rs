@@ -3,6 +3,7 @@
 //! This is the one place that knows why each rule exists. It is a pure function: the same [`Wanted`] gives
 //! the same [`Ruleset`], and nothing is read from the machine. docs/ruleset.md and docs/ruleset-details.md explain the result.
 
+mod addresses;
 mod answering;
 mod arrival;
 mod direct;
@@ -19,9 +20,11 @@ mod lookup;
 mod marks;
 mod misdirected;
 mod nat;
+pub(crate) mod own_programs;
 mod persistent;
 mod ports;
 mod probes;
+mod routed;
 mod service;
 mod sets;
 mod slice_state;
@@ -50,6 +53,7 @@ pub use self::gateway::{Gateway, gateway_mac};
 pub use self::group::{joined_group, shared_device_mac};
 pub use self::lease::{Lease, Token};
 pub(crate) use self::misdirected::MISDIRECTED;
+pub use self::own_programs::{CHECKS_GROUP, HERE};
 pub use self::persistent::Persistence;
 pub use self::probes::Probes;
 pub(crate) use self::probes::{HOSTS, PROBED, PROBED_FOR};
@@ -114,6 +118,8 @@ pub struct Wanted {
     pub cluster_mac: MacAddr,
     /// The shared IP addresses. Order and repetition do not matter.
     pub vips: Vec<IpAddr>,
+    /// Whether the shared addresses are clients' router: what comes for other addresses is judged by the client, too.
+    pub router: bool,
     /// Number of slices of the client hash space.
     pub slices: u32,
     /// Seed of the hash.
@@ -225,6 +231,8 @@ impl<'a> Plan<'a> {
         if !self.vips6.is_empty() {
             chains.push(self.vip6());
         }
+        chains.extend(self.routed());
+        chains.extend(self.address_chains());
         chains.extend(self.port_chains());
         chains.extend(self.services());
         chains.extend(self.slice_states());
@@ -312,6 +320,7 @@ mod tests {
             second_mask: false,
             cluster_mac: MacAddr([2, 0xbf, 192, 0, 2, 53]),
             vips: vec!["192.0.2.53".parse().unwrap()],
+            router: false,
             slices: 16,
             seed: 7,
             services: vec![Service::everything("default", true).owning([1, 2])],

@@ -36,7 +36,7 @@ impl Plan<'_> {
             return sets;
         }
         sets.push(self.ports_map(TRANSLATED, Forwarding::Nat, "nat", &Verdict::Accept));
-        sets.extend(self.ports_sets(Forwarding::Nat).into_iter().chain(self.addresses_of_services()));
+        sets.extend(self.ports_sets(Forwarding::Nat));
         for forward in self.forwards(Forwarding::Nat) {
             sets.extend(self.versions().map(|version| forward.slots(&version)));
             sets.extend(self.persistent_sets(forward));

@@ -111,15 +111,38 @@ impl Plan<'_> {
     /// Rules before the first look.
     pub(super) fn ports_first(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
-        if self.by_port().next().is_some() {
+        if self.by_port().any(|service| !service.takes_all()) {
             rules.push(rule(
                 "The port says which service, whatever the protocol: what is something else comes back from there.",
                 "the port says which service",
                 vec![Statement::Vmap(DESTINATION, PORTS.into())],
             ));
         }
+        rules.extend(self.by_protocol());
         if self.rest.goes_by_port() {
             rules.extend(self.looks([(Which::WithPorts, &self.rest)].into_iter()));
+        }
+        rules
+    }
+
+    /// Rules for packets without ports of services that take them.
+    fn by_protocol(&self) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        for service in self.by_port() {
+            for &(number, name) in &service.portless {
+                let is_this = Statement::Compare(Expr::L4Proto, Op::Eq, Value::Named(number, name));
+                let goes = |is_for| {
+                    let comment = "the protocol says which service";
+                    rule(
+                        "A protocol without ports.",
+                        comment,
+                        vec![is_this.clone(), is_for, goto(&service.chain())],
+                    )
+                };
+                rules.extend(
+                    [true, false].into_iter().filter_map(|is_ip4| self.is_for(service, is_ip4)).map(goes),
+                );
+            }
         }
         rules
     }
@@ -186,13 +209,26 @@ impl Plan<'_> {
             statements
         };
         let mut rules = Vec::new();
-        if self.by_port().next().is_some() {
+        if self.by_port().any(|service| !service.takes_all()) {
             let quoted = Statement::Vmap(Expr::RawPair(quoted.protocol, quoted.port), quoted.map.into());
             rules.push(rule(
                 "An error about what a service has sent: the quoted packet came from its port.",
                 "the quoted port says which service",
                 readable().into_iter().chain([quoted]).collect(),
             ));
+        }
+        for service in self.by_port() {
+            let Some(is_for) = self.is_for(service, quoted.is_ip4) else { continue };
+            rules.extend(service.portless.iter().map(|(number, _)| {
+                let is_this =
+                    Statement::Compare(Expr::Raw(quoted.protocol), Op::Eq, Value::Raw(vec![*number]));
+                let errors = [is_this, is_for.clone(), goto(&service.errors_chain())];
+                rule(
+                    "An error about a packet without ports.",
+                    "",
+                    readable().into_iter().chain(errors).collect(),
+                )
+            }));
         }
         if self.rest.goes_by_port() {
             rules.extend([Protocol::Udp, Protocol::Tcp].map(|protocol| {
@@ -298,8 +334,8 @@ impl Plan<'_> {
             rules
         };
         let chains = |service: &Service| {
-            // Delivery probes pass this chain if the service that takes the rest goes by ports.
-            let all = service.ports.is_none();
+            // Delivery probes pass this chain if the service takes all of an address, or the rest by ports.
+            let all = service.ports.is_none() || service.takes_all();
             let v4 = self.probes_pass(Field::IpSaddr).filter(|_| all && !self.vips4.is_empty());
             let v6 = self.probes_pass(Field::Ip6Saddr).filter(|_| all && !self.vips6.is_empty());
             [

@@ -57,13 +57,22 @@ pub struct Service {
     /// use conntrack, and [`SliceState::Shared`] and [`SliceState::Heir`] are as own, [`SliceState::Moving`] as
     /// foreign.
     pub tracked: bool,
+    /// Whether conntrack sees its TCP connections although they are not followed: they end when slices move,
+    /// and [`SliceState::Relaying`] is as foreign.
+    pub cut: bool,
     /// Whether conntrack sees its datagrams, for NAT on the shared addresses. Without that the rules exclude them from
     /// conntrack where connections of any service are followed, and else do not mention conntrack.
     pub datagrams_tracked: bool,
+    /// Whether its datagrams are treated as segments of connections, so that sessions survive when slices move. They must be
+    /// tracked, and the service too.
+    pub sessions: bool,
     /// The ports that it takes; `None` is everything that no other service takes, and with it packets without a port:
     /// ARP, neighbour discovery, ICMP, fragments. Exactly one service of a host has `None`. A port that two services
-    /// name for one address is the first one's.
+    /// name for one address is the first one's. `Some` without a port is everything for [`vips`](Self::vips); not with
+    /// [`Affinity::ClientPort`], nor forwarded.
     pub ports: Option<Vec<(Protocol, u16)>>,
+    /// Protocols without ports that it takes too, as numbers in IP headers and by name. Only with ports.
+    pub portless: Vec<(u8, &'static str)>,
     /// Shared addresses on which it takes its ports; empty: all. Only with ports.
     pub vips: Vec<IpAddr>,
     /// Properties of a client that decide about its slice.
@@ -76,8 +85,20 @@ impl Service {
     /// A service that takes all packets for the shared addresses, with all slices foreign.
     pub fn everything(name: &str, tracked: bool) -> Self {
         let (affinity, slices) = (Affinity::default(), BTreeMap::new());
-        let (ports, vips) = (None, Vec::new());
-        Self { name: name.into(), tracked, datagrams_tracked: false, ports, vips, affinity, slices }
+        let (ports, portless, vips) = (None, Vec::new(), Vec::new());
+        let (datagrams_tracked, sessions) = (false, false);
+        Self {
+            name: name.into(),
+            tracked,
+            cut: false,
+            datagrams_tracked,
+            sessions,
+            ports,
+            portless,
+            vips,
+            affinity,
+            slices,
+        }
     }
 
     /// State of a slice.
@@ -91,6 +112,12 @@ impl Service {
         Self { slices, ..self.clone() }
     }
 
+    /// Whether new packets of any slice are accepted.
+    pub fn accepts(&self) -> bool {
+        use SliceState::*;
+        self.slices.values().any(|state| matches!(state, Own | Shared | Heir | Taking))
+    }
+
     /// Whether the rules drop all packets of this slice, without another test.
     pub fn rejects(&self, slice: u32) -> bool {
         self.slice_element(slice).data == Some(Data::Verdict(Verdict::Drop))
@@ -98,8 +125,10 @@ impl Service {
 
     /// Whether both have the same maps and chains.
     pub(super) fn is_same(&self, other: &Self) -> bool {
-        let rules = |service: &Self| (service.tracked, service.datagrams_tracked, service.affinity);
-        let takes = |service: &Self| (service.ports.clone(), service.vips.clone());
+        let rules = |service: &Self| {
+            (service.tracked, service.cut, service.datagrams_tracked, service.sessions, service.affinity)
+        };
+        let takes = |service: &Self| (service.ports.clone(), service.portless.clone(), service.vips.clone());
         self.name == other.name && rules(self) == rules(other) && takes(self) == takes(other)
     }
 
@@ -154,6 +183,7 @@ impl Service {
         let goto = |chain: &str| Verdict::Goto(self.own(chain));
         let verdict = match (self.state(slice), self.tracked) {
             (SliceState::Foreign, _) | (SliceState::Moving, false) => Verdict::Drop,
+            (SliceState::Relaying(_), _) if self.cut => Verdict::Drop,
             (SliceState::Own, _) | (SliceState::Shared | SliceState::Heir, false) => goto(LEASED),
             (SliceState::Shared, true) => goto(SHARED),
             (SliceState::Heir, true) => goto(HEIR),

@@ -18,6 +18,7 @@ const RELAYED: &str = "relayed";
 const FINGERPRINT: &str = "fingerprint";
 
 const TCP: Value = Value::Named(6, "tcp");
+const UDP: Value = Value::Named(17, "udp");
 
 /// Numbers of bytes behind the IP header that a fingerprint is made of: the largest one that the packet has. 8 are a
 /// UDP header. One more each from there to 14, so that the smallest datagrams differ by all they carry: not only
@@ -71,6 +72,20 @@ impl Plan<'_> {
         service.tracked && !self.is_mixed(service)
     }
 
+    /// Tests for packets that may belong to a connection, or to a session, that another host has.
+    fn midway(service: &Service) -> impl Iterator<Item = Statement> + use<> {
+        let datagram = service.sessions.then_some(Statement::Compare(Expr::L4Proto, Op::Eq, UDP));
+        [Statement::NoTcpOpening].into_iter().chain(datagram)
+    }
+
+    /// Tests for the protocols of sessions. Those without ports need no care on the new owner: it ignores packets of a tunnel
+    /// that it does not have.
+    pub(super) fn of_sessions(service: &Service) -> impl Iterator<Item = Statement> + use<> {
+        let without_ports = service.portless.iter().map(|&(number, name)| Value::Named(number, name));
+        let all: Vec<Value> = [UDP].into_iter().chain(without_ports).filter(|_| service.sessions).collect();
+        all.into_iter().map(|protocol| Statement::Compare(Expr::L4Proto, Op::Eq, protocol))
+    }
+
     /// Statement that accepts a packet of a slice that is taken over.
     fn takes(&self, service: &Service) -> Statement {
         goto(&service.own(if self.is_mixed(service) { SHARED } else { LEASED }))
@@ -92,25 +107,25 @@ impl Plan<'_> {
                 ],
             )
         };
+        let to_shared = Statement::SetMac(Field::EtherDaddr, self.shared_mac());
         let mut rules = Vec::new();
         if !self.vips4.is_empty() {
             rules.push(as_own(IP));
         }
         if !self.vips6.is_empty() {
-            rules.extend(self.asked_by_group(vec![Statement::Compare(
-                Expr::Field(Field::Icmpv6Type),
-                Op::Eq,
-                ND_SOLICIT,
-            )]));
             rules.push(rule(
-                "Questions for the address go to the shared device, which has it.",
+                "Questions for the address go to the shared device, which has it: by its own MAC address, since broadcasts \
+                 wait there for a worker that a busy host delays.",
                 "",
-                vec![Statement::Compare(Expr::Field(Field::Icmpv6Type), Op::Eq, ND_SOLICIT), accept()],
+                vec![
+                    Statement::Compare(Expr::Field(Field::Icmpv6Type), Op::Eq, ND_SOLICIT),
+                    to_shared.clone(),
+                    accept(),
+                ],
             ));
             rules.push(as_own(IP6));
         }
-        rules.extend(self.asked_by_group(Vec::new()));
-        rules.push(rule("ARP, for the shared device too.", "", vec![accept()]));
+        rules.push(rule("ARP, for the shared device too.", "", vec![to_shared, accept()]));
         let (comment, why) = ("accepted: in by the service device", "What has been accepted.");
         match self.direct_first() {
             None => {
@@ -128,21 +143,23 @@ impl Plan<'_> {
     }
 
     fn shared(&self, service: &Service) -> Chain {
+        let known = |midway| {
+            accepted(
+                DELIVERED,
+                "Known connections only, says conntrack in table inet onemac: a reset would kill one that \
+                 lives elsewhere.",
+                "not opening: must be known here",
+                vec![midway, Statement::SetMark(MARK)],
+            )
+        };
+        let mut rules = vec![rule("Under the lease.", "", vec![jump(FENCE)])];
+        rules.extend(Self::midway(service).map(known));
+        rules.push(accepted(DELIVERED, "Everything else is ours.", "", Vec::new()));
         chain(
             &service.own(SHARED),
             "shared: as own, but other hosts' connections are left in peace",
             "Slices that have come from another host, on which connections of theirs may live.",
-            vec![
-                rule("Under the lease.", "", vec![jump(FENCE)]),
-                accepted(
-                    DELIVERED,
-                    "Known connections only, says conntrack in table inet onemac: a reset would kill one that \
-                     lives elsewhere.",
-                    "not opening: must be known here",
-                    vec![Statement::NoTcpOpening, Statement::SetMark(MARK)],
-                ),
-                accepted(DELIVERED, "Everything else is ours.", "", Vec::new()),
-            ],
+            rules,
         )
     }
 
@@ -150,22 +167,26 @@ impl Plan<'_> {
     /// the first, whose mark is that of the whole packet.
     fn heir(&self, service: &Service) -> Chain {
         let lives_elsewhere = |client, set: &str| {
-            rule(
-                "Connections that are known to live on another host.",
-                "not opening, lives elsewhere",
-                vec![
-                    Statement::NoTcpOpening,
-                    Statement::In(Expr::FieldPair(client, Field::TcpSport), set.into()),
-                    goto(&service.own(SHARED)),
-                ],
-            )
+            let set = set.to_owned();
+            let ports = [Field::TcpSport, Field::UdpSport];
+            Self::midway(service).zip(ports).map(move |(midway, port)| {
+                rule(
+                    "Connections that are known to live on another host.",
+                    "not opening, lives elsewhere",
+                    vec![
+                        midway,
+                        Statement::In(Expr::FieldPair(client, port), set.clone()),
+                        goto(&service.own(SHARED)),
+                    ],
+                )
+            })
         };
         let mut rules = Vec::new();
         if !self.vips4.is_empty() {
-            rules.push(lives_elsewhere(Field::IpSaddr, ELSEWHERE4));
+            rules.extend(lives_elsewhere(Field::IpSaddr, ELSEWHERE4));
         }
         if !self.vips6.is_empty() {
-            rules.push(lives_elsewhere(Field::Ip6Saddr, ELSEWHERE6));
+            rules.extend(lives_elsewhere(Field::Ip6Saddr, ELSEWHERE6));
         }
         rules.push(rule(
             "Everything else is ours: the dead host's clients are to hear of it.",
@@ -193,6 +214,14 @@ impl Plan<'_> {
                 vec![Statement::Compare(Expr::L4Proto, Op::Eq, TCP), Statement::SetMark(MARK)],
             ),
         ];
+        rules.extend(Self::of_sessions(service).map(|session| {
+            accepted(
+                to,
+                "The same of sessions.",
+                "must be known here",
+                vec![session, Statement::SetMark(MARK)],
+            )
+        }));
         if !self.vips4.is_empty() {
             rules.push(accepted(
                 to,
@@ -221,11 +250,9 @@ impl Plan<'_> {
     fn taking(&self, service: &Service) -> Chain {
         let mut rules = self.questions(service);
         if self.keeps_all(service) {
-            rules.push(rule(
-                "Never relayed, so never twice.",
-                "",
-                vec![Statement::NoTcpOpening, goto(&service.own(SHARED))],
-            ));
+            rules.extend(Self::midway(service).map(|midway| {
+                rule("Never relayed, so never twice.", "", vec![midway, goto(&service.own(SHARED))])
+            }));
         }
         rules.extend([
             rule("What may come twice.", "", vec![jump(FINGERPRINT)]),
@@ -254,15 +281,17 @@ impl Plan<'_> {
         let mut rules = Vec::new();
         let otherwise = if service.tracked { goto(&service.own(MOVING)) } else { drop() };
         if self.keeps_all(service) {
-            rules.push(rule(
-                "Never relayed; connections from here are taken.",
-                "",
-                vec![
-                    Statement::Compare(Expr::PacketType, Op::Ne, PACKET_HOST),
-                    Statement::NoTcpOpening,
-                    goto(&service.own(MOVING)),
-                ],
-            ));
+            rules.extend(Self::midway(service).map(|midway| {
+                rule(
+                    "Never relayed; connections from here are taken.",
+                    "",
+                    vec![
+                        Statement::Compare(Expr::PacketType, Op::Ne, PACKET_HOST),
+                        midway,
+                        goto(&service.own(MOVING)),
+                    ],
+                )
+            }));
         }
         rules.extend([
             rule("What comes twice.", "", vec![jump(FINGERPRINT)]),
@@ -365,11 +394,9 @@ impl Plan<'_> {
         if self.is_mixed(service) {
             rules.extend(self.connections_here(service));
         } else if service.tracked {
-            rules.push(rule(
-                "Connections that live here stay.",
-                "",
-                vec![Statement::NoTcpOpening, stay.clone()],
-            ));
+            let midway = [Statement::NoTcpOpening].into_iter().chain(Self::of_sessions(service));
+            let stays = |midway| rule("Connections that live here stay.", "", vec![midway, stay.clone()]);
+            rules.extend(midway.map(stays));
             if !self.vips4.is_empty() {
                 let [is_tcp, is_later] = later_fragment();
                 rules.push(rule(

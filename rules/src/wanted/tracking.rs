@@ -60,6 +60,47 @@ impl Plan<'_> {
     }
 
     pub(super) fn tracking(&self) -> [Chain; 2] {
+        let mut sessions: Vec<Statement> = Vec::new();
+        for protocol in self.all().flat_map(Self::of_sessions) {
+            if !sessions.contains(&protocol) {
+                sessions.push(protocol);
+            }
+        }
+        // No handshake completes a session.
+        let session = |protocol| {
+            rule(
+                "A session that this host has answered.",
+                "a session that lives here",
+                vec![protocol, Statement::Known, Statement::SetMark(0), accept()],
+            )
+        };
+        let mut known = vec![
+            rule(
+                "Who opens a connection is the new owner's. Conntrack has just forgotten an ended one from the same \
+                 port, whose segments would be answered here.",
+                "opened at the new owner",
+                vec![Statement::TcpOpening, Statement::Counter, drop()],
+            ),
+            rule(
+                "Established, be it by this very packet, or an error about such a connection. One that \
+                 is only half open here may be open elsewhere: a segment that does not fit would be \
+                 answered with a reset. The mark has done its work.",
+                "lives here",
+                vec![Statement::Known, Statement::Assured, Statement::SetMark(0), accept()],
+            ),
+            rule(
+                "This host has begun it, as a server of FTP does for a transfer: the client's first answer does not \
+                 complete the handshake, and no other host can have it.",
+                "begun here",
+                vec![Statement::Known, Statement::Answering, Statement::SetMark(0), accept()],
+            ),
+        ];
+        known.extend(sessions.into_iter().map(session));
+        known.push(rule(
+            "It may live on another host. What is dropped here leaves no entry in conntrack.",
+            "lives elsewhere, if anywhere",
+            vec![Statement::Counter, drop()],
+        ));
         [
             hooked(
                 "connections",
@@ -72,37 +113,7 @@ impl Plan<'_> {
                     vec![Statement::Compare(Expr::Mark, Op::Eq, Value::Number(MARK)), goto(KNOWN)],
                 )],
             ),
-            chain(
-                KNOWN,
-                "only what belongs to a connection here",
-                "Packets of slices on the move.",
-                vec![
-                    rule(
-                        "Who opens a connection is the new owner's. Conntrack has just forgotten an ended one from the same \
-                         port, whose segments would be answered here.",
-                        "opened at the new owner",
-                        vec![Statement::TcpOpening, Statement::Counter, drop()],
-                    ),
-                    rule(
-                        "Established, be it by this very packet, or an error about such a connection. One that \
-                         is only half open here may be open elsewhere: a segment that does not fit would be \
-                         answered with a reset. The mark has done its work.",
-                        "lives here",
-                        vec![Statement::Known, Statement::Assured, Statement::SetMark(0), accept()],
-                    ),
-                    rule(
-                        "This host has begun it, as a server of FTP does for a transfer: the client's first answer does not \
-                         complete the handshake, and no other host can have it.",
-                        "begun here",
-                        vec![Statement::Known, Statement::Answering, Statement::SetMark(0), accept()],
-                    ),
-                    rule(
-                        "It may live on another host. What is dropped here leaves no entry in conntrack.",
-                        "lives elsewhere, if anywhere",
-                        vec![Statement::Counter, drop()],
-                    ),
-                ],
-            ),
+            chain(KNOWN, "only what belongs to a connection here", "Packets of slices on the move.", known),
         ]
     }
 
@@ -145,7 +156,7 @@ impl Plan<'_> {
     /// Ports that have to be named one by one.
     fn untracked_ports(&self) -> Vec<Key> {
         let named = |service: &Service, protocol| match protocol {
-            Protocol::Tcp => !service.tracked,
+            Protocol::Tcp => !service.tracked && !service.cut,
             Protocol::Udp => self.datagrams_tracked() && !service.datagrams_tracked,
         };
         let of = |service: &'_ Service, named: &dyn Fn(Protocol) -> bool| {

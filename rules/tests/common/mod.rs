@@ -86,6 +86,7 @@ pub fn wanted(vips: &[&str]) -> Wanted {
         second_mask: false,
         cluster_mac: CLUSTER_MAC,
         vips: vips.iter().map(|a| a.parse::<IpAddr>().unwrap()).collect(),
+        router: false,
         slices: 64,
         seed: 0x5eed_0dec,
         services: vec![everything().owning((0..64).step_by(3))],
@@ -336,6 +337,24 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
+        // An address with a host of its own.
+        (
+            "whole-address",
+            Wanted {
+                lease: Some(kept_lease()),
+                slices: 16,
+                services: vec![
+                    Service {
+                        ports: Some(Vec::new()),
+                        vips: vec!["192.0.2.54".parse().unwrap(), "2001:db8::53".parse().unwrap()],
+                        slices: (0..16).map(|slice| (slice, SliceState::Own)).collect(),
+                        ..Service::everything("second", true)
+                    },
+                    everything(),
+                ],
+                ..wanted(&["192.0.2.53", "192.0.2.54", "2001:db8::53"])
+            },
+        ),
         // Each service with another affinity.
         (
             "affinity",
@@ -365,6 +384,26 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
                     Service {
                         ports: Some(vec![(Protocol::Tcp, 25), (Protocol::Udp, 500)]),
                         ..Service::everything("mail", false)
+                    },
+                    everything(),
+                ],
+                ..wanted(&["192.0.2.53", "2001:db8::53"])
+            },
+        ),
+        // Datagrams that stay like connections, and protocols without ports.
+        (
+            "sessions",
+            Wanted {
+                lease: Some(kept_lease()),
+                slices: 16,
+                elsewhere: elsewhere(),
+                services: vec![
+                    Service {
+                        ports: Some(vec![(Protocol::Udp, 500)]),
+                        portless: vec![(50, "esp"), (47, "gre")],
+                        datagrams_tracked: true,
+                        sessions: true,
+                        ..Service::everything("vpn", true)
                     },
                     everything(),
                 ],

@@ -101,7 +101,7 @@ impl Table {
                 wanted,
                 !by_port.is_empty() || rest.is_some_and(|r| r.affinity == Affinity::ClientPort),
             ),
-            vips: wanted.vips.iter().map(|vip| Address(words(*vip))).collect(),
+            vips: judged(wanted).map(|vip| Address(words(vip))).collect(),
             ports: ports.into_iter().map(|(number, having)| (number, port(having))).collect(),
             // Number 0 is the service that takes the rest: without one, the program has no services.
             services: if rest.is_none() {
@@ -146,13 +146,22 @@ impl Slices {
 
 fn settings(wanted: &Wanted, by_port: bool) -> Settings {
     let of = |v4: bool| {
-        let vips: BTreeSet<IpAddr> = wanted.vips.iter().copied().filter(|vip| vip.is_ipv4() == v4).collect();
+        let vips: BTreeSet<IpAddr> = judged(wanted).filter(|vip| vip.is_ipv4() == v4).collect();
         let first = vips.first().map(|vip| words(*vip)).unwrap_or_default();
         (first, u8::from(!vips.is_empty()), u8::from(vips.len() > 1))
     };
     let ((vip4, has4, many4), (vip6, has6, many6)) = (of(true), of(false));
     let (slices, seed, by_port) = (wanted.slices, wanted.seed, u8::from(by_port));
     Settings { slices, seed, vip4: vip4[0], vip6, has4, has6, many4, many6, by_port, ..Settings::default() }
+}
+
+/// The addresses whose packets the program judges. Those with a service of their own for everything it leaves to the rules.
+fn judged(wanted: &Wanted) -> impl Iterator<Item = IpAddr> {
+    let is_left = |vip: &IpAddr| {
+        let mut whole = wanted.services.iter().filter(|service| service.takes_all());
+        whole.any(|service| service.vips.is_empty() || service.vips.contains(vip))
+    };
+    wanted.vips.iter().copied().filter(move |vip| !is_left(vip))
 }
 
 fn words(address: IpAddr) -> [u32; 4] {

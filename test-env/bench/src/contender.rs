@@ -197,6 +197,7 @@ fn of_services(services: Vec<Service>) -> String {
         second_mask: false,
         cluster_mac: CLUSTER_MAC.into(),
         vips: vec![VIP4.into(), VIP6.into()],
+        router: false,
         slices: SLICES,
         seed: 0x5eed_0dec,
         services,

@@ -1,7 +1,7 @@
 //! A host: an agent that comes and goes, and a kernel that stays. Its next step depends only on its own state and its input, so
 //! [`crate::known`] computes each step once.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use onemac_core::node::{Action, Change, Checkpoint, Event, Follow, Input, Node, Rename, Start};
@@ -259,7 +259,7 @@ impl Host {
             cluster: config.cluster(),
             timing: config.timing,
             partition: config.partition,
-            follow: Follow { services: BTreeSet::new(), drain_timeout: config.timing.lease },
+            follow: Follow { drain_timeout: config.timing.lease, ..Follow::default() },
             incarnation: incarnation + 1,
             leftover: (*self.kernel.holds).clone(),
             lease_until: Some(self.kernel.lease_until),

@@ -290,7 +290,11 @@ fn reload(world: &mut World, change: impl Fn(&mut Cluster)) {
     let mut cluster = world.cluster.clone();
     cluster.definition = DefinitionId([8; 16]);
     change(&mut cluster);
-    let follow = Follow { services: ["default".into()].into(), drain_timeout: Duration::from_secs(600) };
+    let follow = Follow {
+        services: ["default".into()].into(),
+        drain_timeout: Duration::from_secs(600),
+        ..Follow::default()
+    };
     let staged = Staged { cluster, follow, sources: Sources::new() };
     (0..3).for_each(|host| world.feed(host, Input::Stage(Box::new(staged.clone()))));
 }
@@ -345,7 +349,11 @@ fn a_service_that_was_never_drained_is_not_drained_by_a_reload() {
     let mut stage = |definition, services: &[&str], sources| {
         let mut cluster = Cluster { definition: DefinitionId([definition; 16]), ..world.cluster.clone() };
         cluster.services = services.iter().copied().map(Service::shared).collect();
-        let follow = Follow { services: ["default".into()].into(), drain_timeout: Duration::from_secs(600) };
+        let follow = Follow {
+            services: ["default".into()].into(),
+            drain_timeout: Duration::from_secs(600),
+            ..Follow::default()
+        };
         world.feed(0, Input::Stage(Box::new(Staged { cluster, follow, sources })));
         world.feed(0, Input::Drain { service: Some("more".into()) });
         node(&world, 0).as_member().drained

@@ -48,7 +48,7 @@ fn inputs(world: &World) -> Vec<(&'static str, Input, Duration)> {
     let (service, report) = (Some(world.cluster.services[0].name.clone()), node(world, 1).report());
     let mut cluster = world.cluster.clone();
     cluster.definition = DefinitionId([8; 16]);
-    let follow = Follow { services: [].into(), drain_timeout: LEASE };
+    let follow = Follow { drain_timeout: LEASE, ..Follow::default() };
     let round = Stamp { incarnation: 1, seq: 1 };
     let version = |newer, part| Input::OtherVersion { host: name(2), stamp: round, part, newer };
     let inputs = [

@@ -1,6 +1,7 @@
 //! Connections stay on their host while their slices move.
 
 use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
 use alloc::string::String;
 use core::time::Duration;
 
@@ -14,11 +15,44 @@ use crate::view::Cluster;
 
 /// The connections that are followed, with their time limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Recorded", into = "Recorded")]
 pub struct Follow {
     /// The services whose connections the kernels know. Slices of other services move at once.
     pub services: BTreeSet<String>,
+    /// Those of them whose datagrams stay like connections. No datagram says that it begins a session, so a new owner takes
+    /// new sessions only when the other hosts have listed theirs.
+    pub sessions: BTreeSet<String>,
     /// Time after which a moved slice is closed, even if connections still live there.
     pub drain_timeout: Duration,
+}
+
+/// [`Follow`] in recordings, whose format has no place for another field.
+#[derive(Serialize, Deserialize)]
+struct Recorded {
+    /// The services, and those of [`Follow::sessions`] once more with [`SESSIONS`] before the name.
+    services: BTreeSet<String>,
+    drain_timeout: Duration,
+}
+
+/// No name of a service has this character.
+const SESSIONS: char = '~';
+
+impl From<Follow> for Recorded {
+    fn from(follow: Follow) -> Self {
+        let Follow { mut services, sessions, drain_timeout } = follow;
+        services.extend(sessions.iter().map(|service| format!("{SESSIONS}{service}")));
+        Recorded { services, drain_timeout }
+    }
+}
+
+impl From<Recorded> for Follow {
+    fn from(recorded: Recorded) -> Self {
+        let (sessions, services) =
+            recorded.services.into_iter().partition(|name: &String| name.starts_with(SESSIONS));
+        let sessions: BTreeSet<String> = sessions;
+        let sessions = sessions.iter().map(|name| name[SESSIONS.len_utf8()..].into()).collect();
+        Follow { services, sessions, drain_timeout: recorded.drain_timeout }
+    }
 }
 
 /// Result of a conntrack scan.

@@ -110,6 +110,7 @@ impl Node {
             self.moves_stale = true;
         }
         self.moves_stale |= self.connections.forget(now);
+        self.record_sessions(now);
         self.end_relays(now);
         if self.serves() && (agreed || view_lasts) {
             self.settle_tables();

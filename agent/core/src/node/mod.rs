@@ -223,7 +223,7 @@ impl Node {
     /// A host that starts now on a machine that has never run one, with [`Partition::Serve`].
     pub fn new(me: &str, cluster: Cluster, timing: Timing, incarnation: u64, now: Time) -> Self {
         let services = cluster.service_names().cloned().collect();
-        let follow = Follow { services, drain_timeout: DRAIN_TIMEOUT };
+        let follow = Follow { services, drain_timeout: DRAIN_TIMEOUT, ..Follow::default() };
         Self::start(Start { host: me.into(), cluster, timing, follow, incarnation, ..Start::default() }, now)
     }
 

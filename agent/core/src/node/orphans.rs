@@ -1,4 +1,5 @@
-//! Connections that have died with their host, in slices of which other hosts still have connections.
+//! Connections that have died with their host, in slices of which other hosts still have connections. Slices of services with
+//! sessions ([`super::Follow::sessions`]) are treated alike whenever they move.
 //!
 //! The owner of a slice answers segments of unknown connections with a reset. While another host has connections of the
 //! slice, the owner cannot tell them from those that died, so it drops both in silence. Therefore it asks the other hosts
@@ -132,6 +133,19 @@ impl Node {
         // The next agent must know too, and the checkpoint is saved with a report. If the dead host was in no view of ours,
         // nothing else would cause one.
         self.outbox.tell_all();
+    }
+
+    /// Records the slices with sessions on other hosts.
+    pub(super) fn record_sessions(&mut self, now: Time) {
+        for service in &self.connections.follow.sessions {
+            let Some(held) = self.held.get(service) else { continue };
+            let new = held.shared.minus(of(&self.orphans.slices, service));
+            if !new.is_empty() {
+                self.orphans.slices.entry(service.clone()).or_default().add(&new);
+                self.orphans.until = now + self.connections.follow.drain_timeout;
+                self.moves_stale = true;
+            }
+        }
     }
 
     /// Drops the lists of dead hosts, once all agree on the living ones.
@@ -277,9 +291,7 @@ mod tests {
         [("dns".into(), SliceSet::from_iter([SLICE]))].into()
     }
 
-    /// Rounds follow the numbers of reports, which start anew with each incarnation.
-    #[test]
-    fn a_new_incarnation_counts_its_rounds_from_the_beginning() {
+    fn lone() -> Node {
         let cluster = Cluster {
             name: "test".into(),
             definition: DefinitionId([7; 16]),
@@ -288,13 +300,32 @@ mod tests {
             services: [Service::shared("dns")].into(),
         };
         let timing = Timing { heartbeat: Duration::from_millis(100), lease: Duration::from_millis(800) };
-        let mut node = Node::new("a", cluster, timing, 5, Time::default());
+        Node::new("a", cluster, timing, 5, Time::default())
+    }
+
+    /// Rounds follow the numbers of reports, which start anew with each incarnation.
+    #[test]
+    fn a_new_incarnation_counts_its_rounds_from_the_beginning() {
+        let mut node = lone();
         node.orphans.slices = claims();
         // Two hours of heartbeats, then slices are given up.
         node.orphans.given_up(&claims(), 72_000);
         assert_eq!(node.list_round(), Stamp { incarnation: 5, seq: 72_000 });
         node.begin(Time::default(), 6);
         assert_eq!(node.list_round(), Stamp { incarnation: 6, seq: 0 });
+        assert_eq!(*node.orphans.slices(), claims());
+    }
+
+    /// A new owner of sessions asks for lists after a planned move too.
+    #[test]
+    fn slices_with_sessions_elsewhere_need_lists() {
+        let mut node = lone();
+        let shared = claims().remove("dns").unwrap();
+        node.held.insert("dns".into(), crate::slice_states::ServiceSlices { shared, ..Default::default() });
+        node.record_sessions(Time::default());
+        assert_eq!(*node.orphans.slices(), Claims::new());
+        node.connections.follow.sessions.insert("dns".into());
+        node.record_sessions(Time::default());
         assert_eq!(*node.orphans.slices(), claims());
     }
 

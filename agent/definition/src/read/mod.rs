@@ -54,6 +54,7 @@ pub(crate) fn definition(root: &Node, sink: &mut Sink) -> Option<Definition> {
     let slices = optional(top.get("slices"), DEFAULT_SLICES, |slot| slices(slot, sink));
     let affinity = optional(top.get("affinity"), Affinity::Client, |slot| slot.keyword(sink));
     let partition = optional(top.get("partition"), Partition::Serve, |slot| slot.keyword(sink));
+    let router = optional(top.get("router"), false, |slot| slot.boolean(sink));
     let timing = timing::read(top.get("timing"), sink);
     let hosts = top.get("hosts").map(|slot| hosts::read(slot, sink)).unwrap_or_default();
     let metrics = optional(top.get("metrics"), None, |slot| metrics::read(slot, &vips, sink).map(Some));
@@ -86,6 +87,7 @@ pub(crate) fn definition(root: &Node, sink: &mut Sink) -> Option<Definition> {
         slices: or(slices, DEFAULT_SLICES, &mut whole),
         affinity: or(affinity, Affinity::Client, &mut whole),
         partition: or(partition, Partition::Serve, &mut whole),
+        router: or(router, false, &mut whole),
         timing: or(timing, Timing::default(), &mut whole),
         metrics: or(metrics, None, &mut whole),
         sync: or(sync, None, &mut whole),

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::fields::Fields;
-use crate::keywords::{Affinity, AllFailed, Keyword, Mode, Protocol, Track};
+use crate::keywords::{Affinity, AllFailed, Keyword, Mode, Portless, Protocol, Track};
 use crate::limits::{MAX_SERVICES, MAX_VIPS};
 use crate::model::{PortRange, Service};
 use crate::nearest::within;
@@ -32,10 +32,12 @@ pub(super) struct Context<'a> {
     pub(super) affinity: Affinity,
 }
 
-/// Ports and marks of earlier services.
+/// Ports, protocols and marks of earlier services.
 #[derive(Default)]
 struct Taken {
     ports: Vec<TakenPort>,
+    /// Protocols without ports: the service, the protocol, and the VIPs on which it is taken.
+    portless: Vec<(String, At<Portless>, Vec<IpAddr>)>,
     /// Firewall marks, with their lines.
     marks: HashMap<u32, usize>,
 }
@@ -108,9 +110,9 @@ fn service(
     sink: &mut Sink,
 ) -> Option<Service> {
     let is_default = name.as_deref() == Some(DEFAULT);
-    let (ports, protocols, vips) = if is_default {
+    let (ports, (protocols, portless), vips) = if is_default {
         takes_the_rest(fields, sink);
-        (Vec::new(), Vec::new(), Some(Vec::new()))
+        (Vec::new(), Default::default(), Some(Vec::new()))
     } else {
         let (ports, protocols) = transport(fields, sink);
         let vips = optional(fields.get("vips"), Vec::new(), |slot| vips(slot, context.vips, sink));
@@ -118,15 +120,31 @@ fn service(
     };
     if let Some(vips) = &vips {
         take(name.as_deref(), &ports, &protocols, vips, &mut taken.ports, sink);
+        take_portless(name.as_deref(), &portless, vips, &mut taken.portless, sink);
     }
     let mode = optional(fields.get("mode"), Mode::Shared, |slot| slot.keyword(sink));
     let hosts =
         optional(fields.get("hosts"), Vec::new(), |slot| service_hosts::read(slot, context.hosts, sink));
-    let preempt = optional(fields.get("preempt"), false, |slot| preempt(slot, mode, sink));
+    let preempt = optional(fields.get("preempt"), false, |slot| {
+        of_one_host(slot, mode, "there one host takes over from another", sink)
+    });
+    let cut_connections = optional(fields.get("cut_connections"), false, |slot| {
+        of_one_host(slot, mode, "with several hosts no service moves as a whole", sink)
+    });
     let follows = optional(fields.get("follows"), None, |slot| follows::read(slot, fields, sink).map(Some));
     let preempt_delay =
         optional(fields.get("preempt_delay"), None, |slot| preempt_delay(slot, preempt, sink).map(Some));
     let affinity = optional(fields.get("affinity"), context.affinity, |slot| slot.keyword(sink));
+    if let Some(At { value: protocol, at }) = portless.first() {
+        let why = match affinity {
+            Some(Affinity::ClientPort) => Some("`affinity: client-port`, which needs a port in each packet"),
+            _ => fields.get("backends").map(|_| "`backends`, which forward TCP and UDP only"),
+        };
+        if let Some(why) = why {
+            sink.report(*at, format!("an entry of `protocols` is `{protocol}`, beside {why}"))
+                .expected("it in a service without that");
+        }
+    }
     let track = optional(fields.get("track"), Track::Auto, |slot| slot.keyword(sink));
     let all_failed = optional(fields.get("all_failed"), AllFailed::Serve, |slot| slot.keyword(sink));
     let whose = if is_default { Whose::DefaultService } else { Whose::Service };
@@ -143,11 +161,13 @@ fn service(
         name: name?,
         ports: ports.into_iter().map(|range| range.value).collect(),
         protocols,
+        portless: portless.into_iter().map(|protocol| protocol.value).collect(),
         mode: mode?,
         hosts: hosts?,
         preempt: preempt?,
         follows: follows?,
         preempt_delay: preempt_delay?,
+        cut_connections: cut_connections?,
         affinity: affinity?,
         track: track?,
         vips: vips?,
@@ -157,13 +177,14 @@ fn service(
     })
 }
 
-fn preempt(slot: &Slot<'_>, mode: Option<Mode>, sink: &mut Sink) -> Option<bool> {
-    let preempt = slot.boolean(sink)?;
-    if let Some(mode) = mode.filter(|mode| preempt && *mode != Mode::Single) {
+/// A switch that means something only with `mode: single`.
+fn of_one_host(slot: &Slot<'_>, mode: Option<Mode>, why: &str, sink: &mut Sink) -> Option<bool> {
+    let is_on = slot.boolean(sink)?;
+    if let Some(mode) = mode.filter(|mode| is_on && *mode != Mode::Single) {
         slot.wrong(sink, format_args!("is `true`, which means nothing with `mode: {mode}`"))
-            .expected("it with `mode: single` only: there one host takes over from another");
+            .expected(format!("it with `mode: single` only: {why}"));
     }
-    Some(preempt)
+    Some(is_on)
 }
 
 fn preempt_delay(slot: &Slot<'_>, preempt: Option<bool>, sink: &mut Sink) -> Option<Duration> {
@@ -215,7 +236,10 @@ fn takes_the_rest(fields: &Fields<'_>, sink: &mut Sink) {
     }
 }
 
-fn transport(fields: &Fields<'_>, sink: &mut Sink) -> (Vec<At<PortRange>>, Vec<Protocol>) {
+/// Protocols with ports, and those without, each with its place.
+type Protocols = (Vec<Protocol>, Vec<At<Portless>>);
+
+fn transport(fields: &Fields<'_>, sink: &mut Sink) -> (Vec<At<PortRange>>, Protocols) {
     let ports = match (fields.get("ports"), fields.key("ports")) {
         (Some(slot), _) => ports::read(slot, sink),
         (None, Some(key)) => {
@@ -224,17 +248,32 @@ fn transport(fields: &Fields<'_>, sink: &mut Sink) -> (Vec<At<PortRange>>, Vec<P
         }
         (None, None) => Vec::new(),
     };
-    let protocols = fields.get("protocols").map_or_else(|| vec![Protocol::Tcp], |slot| protocols(slot, sink));
+    let protocols = fields
+        .get("protocols")
+        .map_or_else(|| (vec![Protocol::Tcp], Vec::new()), |slot| protocols(slot, sink));
     (ports, protocols)
 }
 
-fn protocols(slot: &Slot<'_>, sink: &mut Sink) -> Vec<Protocol> {
-    let mut protocols: Vec<Protocol> = Vec::new();
-    for entry in slot.list("`tcp` or `udp`", Protocol::ALL.len(), sink).unwrap_or_default() {
+fn protocols(slot: &Slot<'_>, sink: &mut Sink) -> Protocols {
+    let (mut protocols, mut portless) = (Vec::<Protocol>::new(), Vec::<At<Portless>>::new());
+    let most = Protocol::ALL.len() + Portless::ALL.len();
+    let entries = slot.list("`tcp`, `udp`, `ah`, `esp`, `gre` or `l2tp`", most, sink).unwrap_or_default();
+    for entry in &entries {
         if let Value::Scalar { text, .. } = &entry.node.value
             && let Some(why) = unsupported(&text.to_ascii_lowercase())
         {
             entry.wrong_text(sink, text).hint(why);
+            continue;
+        }
+        let named = |text: &str| Portless::ALL.iter().find(|protocol| protocol.as_str() == text).copied();
+        if let Value::Scalar { text, .. } = &entry.node.value
+            && let Some(protocol) = named(text)
+        {
+            if portless.iter().any(|other| other.value == protocol) {
+                entry.wrong(sink, format_args!("is `{protocol}` again")).expected("every protocol once");
+            } else {
+                portless.push(entry.with_place(protocol));
+            }
             continue;
         }
         let Some(protocol) = entry.keyword::<Protocol>(sink) else { continue };
@@ -245,7 +284,11 @@ fn protocols(slot: &Slot<'_>, sink: &mut Sink) -> Vec<Protocol> {
         protocols.push(protocol);
     }
     protocols.sort_unstable();
-    protocols
+    portless.sort_unstable_by_key(|protocol| protocol.value);
+    if protocols.is_empty() && !portless.is_empty() {
+        slot.wrong(sink, "has no protocol for the `ports`").expected("`tcp` or `udp` too");
+    }
+    (protocols, portless)
 }
 
 fn unsupported(protocol: &str) -> Option<&'static str> {
@@ -259,6 +302,33 @@ fn unsupported(protocol: &str) -> Option<&'static str> {
     }
 }
 
+/// The same of protocols without ports.
+fn take_portless(
+    name: Option<&str>,
+    portless: &[At<Portless>],
+    vips: &[IpAddr],
+    taken: &mut Vec<(String, At<Portless>, Vec<IpAddr>)>,
+    sink: &mut Sink,
+) {
+    for protocol in portless {
+        let clash =
+            taken.iter().find(|(_, other, theirs)| other.value == protocol.value && meet(vips, theirs));
+        if let Some((service, other, _)) = clash {
+            let (protocol, at, line) = (protocol.value, protocol.at, other.at.line);
+            let what = format!(
+                "an entry of `protocols` is `{protocol}`, which the service `{service}` has taken on line {line}"
+            );
+            sink.report(at, what).expected("it in one service only, or in several with different `vips`");
+        }
+        taken.push((name.unwrap_or("without a name").to_owned(), *protocol, vips.to_vec()));
+    }
+}
+
+/// Whether two services have a VIP in common; an empty list is all.
+fn meet(vips: &[IpAddr], other: &[IpAddr]) -> bool {
+    vips.is_empty() || other.is_empty() || vips.iter().any(|vip| other.contains(vip))
+}
+
 /// Takes ports for a service, and reports those that another service has: a port of one protocol on one address belongs to one
 /// service.
 fn take(
@@ -270,12 +340,12 @@ fn take(
     sink: &mut Sink,
 ) {
     let earlier = taken.len();
-    let meet =
-        |other: &[IpAddr]| vips.is_empty() || other.is_empty() || vips.iter().any(|vip| other.contains(vip));
     for range in ports {
         for protocol in protocols {
             let clash = taken[..earlier].iter().find(|other| {
-                other.protocol == *protocol && other.range.value.overlaps(range.value) && meet(&other.vips)
+                other.protocol == *protocol
+                    && other.range.value.overlaps(range.value)
+                    && meet(vips, &other.vips)
             });
             if let Some(other) = clash {
                 sink.report(

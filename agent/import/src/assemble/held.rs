@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_definition::{Mode, PortRange, Protocol, Service, ServiceHost};
+use onemac_definition::{AllFailed, Mode, PortRange, Protocol, Service, ServiceHost};
 
 use super::reach::Taken;
 use super::text::Host;
@@ -18,19 +18,23 @@ pub(super) fn services(
     placeholders: &mut Vec<Note>,
 ) -> Vec<Built> {
     let Some(first) = holdings.first() else { return Vec::new() };
-    let rules = |of: &Holding| (of.is_first, of.preempt, of.delay, of.check.clone());
+    let rules = |of: &Holding| (of.is_first, of.preempt, of.delay, of.check.clone(), of.all_failed);
     let mut built = Vec::new();
+    let mut named = |holding: &Holding, vips: Vec<IpAddr>| {
+        let ports = vec![PortRange { first: 1, last: u16::MAX }];
+        let protocols = vec![Protocol::Tcp, Protocol::Udp];
+        let (name, all_failed) = (taken.name(&holding.name), holding.all_failed);
+        (holding.line, Service { name, ports, protocols, vips, all_failed, ..held(holding, hosts) })
+    };
     if holdings.iter().any(|other| rules(other) != rules(first)) {
-        for holding in holdings {
-            let ports = vec![PortRange { first: 1, last: u16::MAX }];
-            let protocols = vec![Protocol::Tcp, Protocol::Udp];
-            let vips: Vec<IpAddr> = holding.addresses.clone();
-            let service =
-                Service { name: taken.name(&holding.name), ports, protocols, vips, ..held(holding, hosts) };
-            built.push((holding.line, service));
-        }
+        built.extend(holdings.iter().map(|holding| named(holding, holding.addresses.clone())));
         // Remaining traffic is neither TCP nor UDP.
         built.push((first.line, Service { mode: Mode::Single, ..Service::default() }));
+    } else if first.all_failed == AllFailed::Silent {
+        // The service `default` cannot be silent.
+        let service = named(first, holdings.iter().flat_map(|holding| holding.addresses.clone()).collect());
+        let follows = Some(service.1.name.clone());
+        built.extend([service, (first.line, Service { follows, ..Service::default() })]);
     } else {
         built.push((first.line, held(first, hosts)));
     }

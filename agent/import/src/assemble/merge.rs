@@ -20,25 +20,18 @@ pub(super) struct Draft {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Reach {
     Port { port: u16, protocols: Vec<Protocol>, addresses: Vec<IpAddr> },
-    Mark { mark: u32, port: Option<u16>, ipv6: bool },
+    Mark { mark: u32, port: Option<u16>, protocol: Protocol, ipv6: bool },
 }
 
 impl Draft {
-    pub(super) fn new(service: &Virtual, mut backends: Backends) -> Self {
+    pub(super) fn new(service: &Virtual, backends: Backends) -> Self {
         let reach = match service.target {
             Target::Mark { mark, ipv6 } => {
                 // The port is that of the real servers, or of their check.
                 let mut ports = service.servers.iter().map(|server| server.port.filter(|port| *port > 0));
                 let first = ports.next().flatten().filter(|first| ports.all(|port| port == Some(*first)));
                 let port = first.or(backends.check.as_ref().and_then(|check| check.port));
-                let own = backends.servers.iter_mut().filter_map(|server| server.check.as_mut());
-                for check in own.chain(&mut backends.check) {
-                    check.port = check.port.filter(|asked| Some(*asked) != port);
-                }
-                for server in &mut backends.servers {
-                    server.port = server.port.filter(|own| Some(*own) != port);
-                }
-                Reach::Mark { mark, port, ipv6 }
+                Reach::Mark { mark, port, protocol: service.marked, ipv6 }
             }
             Target::Address { protocol, address, port } => {
                 Reach::Port { port, protocols: vec![protocol], addresses: vec![address] }

@@ -82,16 +82,18 @@ impl Taken {
     ) -> Option<Service> {
         let Draft { line, name, reach, backends } = draft;
         // As in the source: while all real servers fail, clients get no answer, unless there is a sorry server.
-        let all_failed = match (&backends.check, &backends.sorry) {
-            (Some(_), None) => AllFailed::Silent,
+        let is_checked =
+            backends.check.is_some() || backends.servers.iter().any(|server| server.check.is_some());
+        let all_failed = match &backends.sorry {
+            None if is_checked => AllFailed::Silent,
             _ => AllFailed::Serve,
         };
         let service = Service { all_failed, ..Service::default() };
         match reach {
-            Reach::Mark { mark, port, ipv6 } => Some(self.of_mark(
+            Reach::Mark { mark, port, protocol, ipv6 } => Some(self.of_mark(
                 (line, name),
                 (mark, port, ipv6),
-                Service { backends: Some(backends), ..service },
+                Service { protocols: vec![protocol], backends: Some(backends), ..service },
                 vips,
                 placeholders,
             )),
@@ -139,11 +141,11 @@ impl Taken {
         let port = known.or_else(|| self.stand_in_ports.pop()).unwrap_or(1);
         let what = match known {
             Some(port) => format!(
-                "`services`, {name}: {port} is the port of its real servers: write all ports that get the firewall mark {mark}; \
+                "`services`, {name}: {port} is the port of its real servers: write all ports and `protocols` that get the firewall mark {mark}; \
                  onemac sets the mark itself"
             ),
             None => format!(
-                "`services`, {name}: write the ports that get the firewall mark {mark} instead of {port}, and remove `mode: off`; \
+                "`services`, {name}: write the ports and `protocols` that get the firewall mark {mark} instead of {port}, and remove `mode: off`; \
                  onemac sets the mark itself"
             ),
         };
@@ -151,13 +153,14 @@ impl Taken {
         let of_family = |vips: &[IpAddr]| vips.iter().copied().filter(|vip| vip.is_ipv6() == ipv6).collect();
         let stand_ins: Vec<IpAddr> = of_family(&self.stand_in_vips);
         let own = if stand_ins.is_empty() { of_family(vips) } else { stand_ins };
+        let backends =
+            service.backends.map(|backends| without_port(Backends { fwmark: Some(mark), ..backends }, port));
         Service {
             name,
             ports: vec![PortRange::one(port)],
-            protocols: vec![Protocol::Tcp],
             mode: if known.is_some() { Mode::Shared } else { Mode::Off },
             vips: if own.len() == vips.len() { Vec::new() } else { own },
-            backends: service.backends.map(|backends| Backends { fwmark: Some(mark), ..backends }),
+            backends,
             ..service
         }
     }
@@ -179,6 +182,18 @@ impl Taken {
         }
         ranges
     }
+}
+
+/// The real servers and their checks, where the service's own port needs no mention.
+fn without_port(mut backends: Backends, port: u16) -> Backends {
+    let own = backends.servers.iter_mut().filter_map(|server| server.check.as_mut());
+    for check in own.chain(&mut backends.check) {
+        check.port = check.port.filter(|asked| *asked != port);
+    }
+    for server in &mut backends.servers {
+        server.port = server.port.filter(|own| *own != port);
+    }
+    backends
 }
 
 /// A name of `[a-z0-9-]`, 1 to 32 characters, other than the reserved `default`.

@@ -125,8 +125,9 @@ impl Reader<'_> {
         };
         let (retries, delay) = usual;
         let delay = seconds(inherited(blocks, "delay_before_retry"), delay.min(delay_loop));
-        // Older files have another keyword.
-        let retry = check.get("nb_get_retry").or_else(|| inherited(blocks, "retry"));
+        // HTTP_GET has an older keyword, too.
+        let older = check.get("nb_get_retry").filter(|_| check.keyword().ends_with("_GET"));
+        let retry = older.or_else(|| inherited(blocks, "retry"));
         let retries = match retry {
             Some(statement) => self.read(statement, number(statement.value(), "retry")).unwrap_or(retries),
             None => retries,

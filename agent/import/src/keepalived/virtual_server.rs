@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_definition::{Method, Protocol, Tunnel};
+use onemac_definition::{Flag, Method, Protocol, Scheduler, Tunnel};
 
 use super::addresses::addresses;
 use super::syntax::Statement;
@@ -33,6 +33,7 @@ impl Reader<'_> {
             None => None,
         };
         let mut service = self.settings(block);
+        service.marked = protocol.unwrap_or(service.marked);
         let mut checks = Vec::new();
         for real in block.all("real_server") {
             if let Some(server) = self.real_server(real, block) {
@@ -58,7 +59,11 @@ impl Reader<'_> {
                 Target::Address { port: 0, .. } => service.persistence.or(Some(PERSISTENCE)),
                 _ => service.persistence,
             };
-            self.source.services.push(Virtual { target, persistence, ..service.clone() });
+            let mut service = Virtual { target, persistence, ..service.clone() };
+            // As there, connections of TCP are not scheduled packet by packet.
+            let is_tcp = matches!(target, Target::Address { protocol: Protocol::Tcp, .. });
+            service.flags.retain(|flag| *flag != Flag::Ops || !is_tcp);
+            self.source.services.push(service);
         }
     }
 
@@ -92,6 +97,12 @@ impl Reader<'_> {
                     }
                     Err(what) => Err(format!("{what}: {} is taken", service.scheduler)),
                 },
+                "sh-port" | "sh-fallback" if service.scheduler != Scheduler::Sh => {
+                    Err(ignored(keyword, "sh"))
+                }
+                "mh-port" | "mh-fallback" if service.scheduler != Scheduler::Mh => {
+                    Err(ignored(keyword, "mh"))
+                }
                 "ops" | "sh-port" | "sh-fallback" | "mh-port" | "mh-fallback" | "flag-1" | "flag-2"
                 | "flag-3" => flag(keyword).map(|flag| service.flags.push(flag)),
                 "persistence_timeout" => match value {
@@ -184,6 +195,11 @@ impl Reader<'_> {
         }
         targets
     }
+}
+
+/// keepalived reads a flag of a scheduler only behind the line that names the scheduler.
+fn ignored(flag: &str, scheduler: &str) -> String {
+    format!("`{flag}`: keepalived ignores it where no `lb_algo {scheduler}` stands before it")
 }
 
 fn method_of(text: &str) -> Result<Method, String> {

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_definition::{Check, CheckKind, Method};
+use onemac_definition::{AllFailed, Check, CheckKind, Method};
 
 use super::command::{command, for_shell};
 use super::syntax::Statement;
@@ -21,9 +21,13 @@ const INTERVAL_MAX: f64 = 3600.0;
 /// A VRRP instance.
 pub(super) struct Instance {
     interface: Option<String>,
+    /// Whether it moves together with others.
+    is_grouped: bool,
     holding: Holding,
     /// Shared addresses: line, address and device.
     addresses: Vec<(usize, IpAddr, Option<String>)>,
+    /// Further devices that decide about it: line, words and device.
+    tracked: Vec<(usize, String, String)>,
     /// The machines that it names, with the addresses at which this one reaches them.
     machines: Vec<Director>,
 }
@@ -36,8 +40,15 @@ impl Reader<'_> {
         let interface = interface.or_else(|| self.interface.clone());
         let mut read = Instance {
             interface: interface.clone(),
+            is_grouped: groups(name, all).next().is_some(),
             holding: self.holding(instance, name, all),
             addresses: Vec::new(),
+            tracked: std::iter::once(instance)
+                .chain(groups(name, all))
+                .flat_map(|block| block.all("track_interface").flat_map(|tracked| &tracked.block))
+                .filter(|entry| interface.as_deref() != entry.word(0))
+                .map(|entry| (entry.line, entry.words.join(" "), entry.keyword().to_owned()))
+                .collect(),
             machines: Vec::new(),
         };
         for statement in &instance.block {
@@ -49,7 +60,8 @@ impl Reader<'_> {
                         let address =
                             address.map_err(|_| format!("`{text}` is no address: write one of IPv4 or IPv6"));
                         if let Some(address) = self.read(entry, address) {
-                            let device = behind(entry, "dev").map(device).or_else(|| interface.clone());
+                            let device = behind(entry, "dev").map(device).filter(|device| is_reached(device));
+                            let device = device.or_else(|| interface.clone());
                             read.addresses.push((entry.line, address, device));
                         }
                     }
@@ -65,17 +77,6 @@ impl Reader<'_> {
                     }
                     for peer in &statement.block {
                         self.machine(peer, peer.word(0), None, &mut read.machines);
-                    }
-                }
-                "track_interface" => {
-                    for tracked in
-                        statement.block.iter().filter(|entry| interface.as_deref() != entry.word(0))
-                    {
-                        let what = format!(
-                            "`track_interface {}`: a host notices the device on which clients arrive; try others in the service's `check`",
-                            tracked.words.join(" ")
-                        );
-                        self.lost(tracked, what);
                     }
                 }
                 "lvs_sync_daemon_interface" => {
@@ -114,24 +115,61 @@ impl Reader<'_> {
                 self.read(delay, seconds.ok_or_else(|| "`preempt_delay` takes 0 to 1000 seconds".into()))?;
             Some(Duration::from_millis((seconds * 1000.0) as u64))
         });
-        let of_group = all.iter().filter(|group| {
-            let has = |entry: &Statement| entry.words.iter().any(|word| word == name);
-            group.keyword() == "vrrp_sync_group"
-                && group.all("group").any(|members| members.block.iter().any(has))
-        });
         let scripts: Vec<&Statement> = std::iter::once(instance)
-            .chain(of_group)
+            .chain(groups(name, all))
             .flat_map(|block| block.all("track_script").flat_map(|tracked| &tracked.block))
             .collect();
+        let delay = delay.filter(|delay| preempt && !delay.is_zero());
+        let check = self.scripts(&scripts);
+        // Without a weight, a failure takes the addresses from the machine, even from the last one.
+        let weighted = scripts.iter().filter(|tracked| self.has_weight(tracked)).count();
+        let is_silent = check.is_some() && weighted == 0 && delay.is_none();
+        if check.is_some() && weighted < scripts.len() && !is_silent {
+            let what = "`track_script`: while a script without `weight` fails on every host, one goes on here: `all_failed: silent` \
+                        needs a service without `preempt_delay`, and a `check` without the scripts that have a `weight`";
+            self.lost(instance, what);
+        }
+        self.ask_for_ignored(instance, priority, groups(name, all));
         Holding {
             line: instance.line,
             name: name.to_owned(),
             addresses: Vec::new(),
             is_first: is_master || priority > PRIORITY,
             preempt,
-            delay: delay.filter(|delay| preempt && !delay.is_zero()),
-            check: self.scripts(&scripts),
+            delay,
+            check,
+            all_failed: if is_silent { AllFailed::Silent } else { AllFailed::Serve },
         }
+    }
+
+    /// Asks whether scripts are meant that keepalived ignores, since their weights cannot change the priority.
+    fn ask_for_ignored<'b>(
+        &mut self,
+        instance: &Statement,
+        priority: u8,
+        mut groups: impl Iterator<Item = &'b Statement>,
+    ) {
+        let is_fixed = priority == u8::MAX
+            || groups.any(|group| {
+                group.get("sync_group_tracking_weight").or_else(|| group.get("global_tracking")).is_none()
+            });
+        for tracked in instance.all("track_script").flat_map(|tracked| &tracked.block) {
+            if is_fixed && self.has_weight(tracked) {
+                let what = format_args!(
+                    "`check`: keepalived ignores the script {}, since it has a `weight`, and the priority is that of a group or 255; \
+                     remove `check` if nothing depends on it",
+                    tracked.keyword()
+                );
+                self.source.asked.push(Note::new(tracked.line, what));
+            }
+        }
+    }
+
+    /// Whether a failure of a tracked script only changes the priority.
+    fn has_weight(&self, tracked: &Statement) -> bool {
+        let script = self.scripts.get(tracked.keyword());
+        let own = script.and_then(|script| script.get("weight")?.value());
+        behind(tracked, "weight").or(own).is_some_and(|weight| weight.parse() != Ok(0))
     }
 
     /// One check that runs all of these scripts.
@@ -143,15 +181,21 @@ impl Reader<'_> {
                 self.lost(entry, format_args!("there is no vrrp_script `{name}` in this file"));
                 continue;
             };
+            if entry.words.iter().any(|word| word == "reverse") {
+                self.lost(
+                    entry,
+                    format_args!("the script {name}: `reverse`: let the command say the opposite"),
+                );
+            }
             let Some((words, check)) = self.script(script) else { continue };
             match &mut all {
                 None => all = Some((words, check)),
                 Some((commands, one)) => {
-                    // The scripts run one after the other, so their timeouts add up.
+                    // The scripts run one after the other, so their timeouts add up, but a failure is found as soon.
                     commands.push("&&".into());
                     commands.extend(words);
-                    one.timeout += check.timeout;
-                    one.interval = one.interval.max(check.interval).max(one.timeout);
+                    one.interval = one.interval.max(check.interval);
+                    one.timeout = (one.timeout + check.timeout).min(one.interval);
                     (one.fall, one.rise) = (one.fall.max(check.fall), one.rise.max(check.rise));
                 }
             }
@@ -233,10 +277,34 @@ impl Reader<'_> {
         let outside: Vec<String> = outside.filter_map(|(.., device)| device.clone()).collect();
         let mut servers = source.services.iter().flat_map(|service| &service.servers);
         let translates = servers.any(|server| server.method == Method::Nat);
-        let first = outside.first().cloned().or_else(|| addresses().find_map(|(.., device)| device.clone()));
+        let is_router = source.services.is_empty() && is_router(&instances);
+        source.general.router = is_router;
+        if is_router {
+            source.asked.push(Note::general(
+                "`router`: addresses on several devices move together, as those of a router do, whose clients are taken to be on \
+                 the device of `hosts`; if the hosts serve clients themselves, remove `router`, and make a cluster for each device",
+            ));
+        }
+        // A router's clients are on the side of the private addresses.
+        let is_private =
+            |(_, address, _): &&(usize, IpAddr, _)| matches!(address, IpAddr::V4(v4) if v4.is_private());
+        let inside =
+            addresses().find(is_private).filter(|_| is_router).and_then(|(.., device)| device.clone());
+        let first = outside
+            .first()
+            .cloned()
+            .or(inside)
+            .or_else(|| addresses().find_map(|(.., device)| device.clone()));
         source.interface.clone_from(&first);
         source.directors = machines(&instances, first.as_ref());
-        for Instance { mut holding, addresses, .. } in instances {
+        for Instance { mut holding, addresses, tracked, .. } in instances {
+            for (line, words, _) in tracked.into_iter().filter(|(.., device)| Some(device) != first.as_ref())
+            {
+                let what = format_args!(
+                    "`track_interface {words}`: a host notices the device on which clients arrive; try others in the service's `check`"
+                );
+                source.lost.push(Note::new(line, what));
+            }
             for (line, address, device) in addresses {
                 match device.filter(|device| first.as_ref().is_some_and(|first| first != device)) {
                     None => {
@@ -245,6 +313,13 @@ impl Reader<'_> {
                     }
                     Some(device) if translates && !outside.is_empty() && !outside.contains(&device) => {
                         source.gateways.push((line, address, device));
+                    }
+                    Some(device) if is_router => {
+                        let what = format_args!(
+                            "{address} on {device}, a router's other side: hosts of the cluster forward in their own names; in NAT rules, write \
+                             `masquerade` instead of that address"
+                        );
+                        source.lost.push(Note::new(line, what));
                     }
                     Some(device) => {
                         let first = first.as_deref().unwrap_or_default();
@@ -260,6 +335,29 @@ impl Reader<'_> {
             source.holdings.extend(Some(holding).filter(|holding| !holding.addresses.is_empty()));
         }
     }
+}
+
+/// The groups of instances that have the one of this name.
+fn groups<'a>(name: &'a str, all: &'a [Statement]) -> impl Iterator<Item = &'a Statement> {
+    all.iter().filter(move |group| {
+        let has = |entry: &Statement| entry.words.iter().any(|word| word == name);
+        group.keyword() == "vrrp_sync_group"
+            && group.all("group").any(|members| members.block.iter().any(has))
+    })
+}
+
+/// Whether these are the two sides of a router: addresses on several devices that move together, and nothing is served there.
+fn is_router(instances: &[Instance]) -> bool {
+    let grouped = instances.iter().filter(|instance| instance.is_grouped);
+    let devices: HashSet<&String> = grouped
+        .flat_map(|instance| instance.addresses.iter().filter_map(|(.., device)| device.as_ref()))
+        .collect();
+    devices.len() > 1
+}
+
+/// Whether packets can arrive on this device; others only hold an address for the machine itself.
+fn is_reached(device: &str) -> bool {
+    !["lo", "dummy", "tunl"].contains(&device.trim_end_matches(|c: char| c.is_ascii_digit()))
 }
 
 /// `eth0:1` is a label on eth0.

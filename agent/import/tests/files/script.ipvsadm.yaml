@@ -3,7 +3,7 @@
 #   `secret_file`: make it with `onemac keygen secret.key`
 #   `vips`: 192.0.2.1: write the address whose packets get the firewall mark 7 instead
 #   `hosts`: write the machines that forward, each with its name, its own address and the device on which clients arrive
-#   `services`, mark-7: write the ports that get the firewall mark 7 instead of 1, and remove `mode: off`; onemac sets the mark itself
+#   `services`, mark-7: write the ports and `protocols` that get the firewall mark 7 instead of 1, and remove `mode: off`; onemac sets the mark itself
 
 cluster: imported
 secret_file: secret.key

@@ -13,8 +13,14 @@ hosts:
   - { name: director1, gossip: "192.0.2.11:7946", interface: "eth0" }
   - { name: director2, gossip: "192.0.2.12:7946", interface: "eth0" }
 services:
-  - name: default
+  - name: vi-1
+    ports: [1-65535]
+    protocols: [tcp, udp]
     mode: single
     hosts: [director2, director1]
     preempt: true
+    vips: [203.0.113.10]
+    all_failed: silent
     check: { type: exec, command: [/usr/bin/pgrep, haproxy], user: root, interval: 2s, timeout: 2s, fall: 1, rise: 1 }
+  - name: default
+    follows: vi-1

@@ -142,7 +142,10 @@ fn footing(board: &Board) -> Line<'static> {
         }
         Mode::Weighing(typed) => Line::raw(format!("New weight of {host}, 0 to 100: {typed}_  (Enter, Esc)")),
         Mode::Watching => match &board.said {
-            Some(said) => Line::raw(said.lines().next().unwrap_or_default().to_owned()),
+            Some(said) => {
+                let said = said.lines().next().unwrap_or_default();
+                Line::raw(format!("{said}   (d drain, r resume, w weight, q quit)"))
+            }
             None => Line::raw("up/down choose a host   d drain   r resume   w weight   q quit"),
         },
     }

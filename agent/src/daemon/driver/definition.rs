@@ -260,6 +260,10 @@ impl Driver {
         // The answer has to leave before its socket is gone.
         tokio::time::sleep(Duration::from_millis(5)).await;
         self.events().hand_over(&self.context.run_dir, true);
+        // An earlier release does not know of these routes, and its checks would ask other hosts.
+        if std::env::current_exe().is_ok_and(|mine| mine != self.context.program) {
+            self.kernel.forget_ways_out().await;
+        }
         restart::execute(&self.context.program, &self.context.host.name);
         self.events().hand_over(&self.context.run_dir, false);
         // An agent that starts later must not use the state of this moment.

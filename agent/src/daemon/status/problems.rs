@@ -1,6 +1,7 @@
 //! Faults in the cluster, with advice, from the core's state.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use onemac_core::node::{HoldReason, HostStatus, Status as CoreStatus};
 use onemac_core::report::HostState;
@@ -10,6 +11,9 @@ use super::{Snapshot, spared};
 use crate::daemon::{event_log, sections};
 use crate::messages::{About, Problem, UNTRIED};
 use crate::setup;
+
+/// Expiries within which hosts agree anew after one has died or joined.
+const SETTLES: u32 = 2;
 
 /// Faults found so far.
 #[derive(Default)]
@@ -114,7 +118,7 @@ impl Snapshot<'_> {
         }
         let gone = || others().filter(is_gone);
         for peer in gone().filter(|h| hears && self.is_silent(h) && !named(h)) {
-            let silent = peer.heard_ms.unwrap_or_default() / 1000;
+            let silent = peer.heard_ms.unwrap_or_default().div_ceil(1000);
             let gone = Problem::new(format!("{} is gone: silent for {silent} s", peer.name), silence);
             told.0.push(gone.urgent_if(is_split).about(About::host(&peer.name, "gone")));
         }
@@ -204,7 +208,9 @@ impl Snapshot<'_> {
             }),
             "upgrade every host to the same release",
         );
-        let unauthenticated = names(&mut others().filter(|h| unauthenticated(h) && !named(h)));
+        // A host that is heard again has the right secret by now.
+        let unread = others().filter(|h| unauthenticated(h) && !h.alive && !named(h));
+        let unauthenticated = names(&mut { unread });
         told.add(
             unauthenticated.map(|hosts| format!("datagrams from {hosts} fail authentication")),
             "the secret file there differs from ours: copy the right one to those hosts, then start their agents anew \
@@ -221,10 +227,10 @@ impl Snapshot<'_> {
         let with = names(&mut others().filter(|h| h.alive && computes_otherwise(h)));
         let with = with.unwrap_or_else(|| "everyone".into());
         told.add(
-            (serves && !core.agreed).then(|| {
-                format!("no agreement on the view with {with} yet: this host takes over no slice until then")
-            }),
-            "usually clears by itself; if it persists, compare `onemac status` on those hosts",
+            (serves && !core.agreed && self.now.since(self.last_agreed) > self.expiry() * SETTLES).then(
+                || format!("no agreement on the view with {with}: this host takes over no slice until then"),
+            ),
+            "compare `onemac status` on those hosts",
         );
         for h in core.hosts.iter().filter(|h| h.alive) {
             for service in
@@ -311,13 +317,16 @@ impl Snapshot<'_> {
 
     /// Whether a host was heard once, and not for an expiry.
     fn is_silent(&self, h: &HostStatus) -> bool {
-        let expiry_ms = setup::timing(&self.context.definition).expiry().as_millis() as u64;
-        h.heard_ms.is_some_and(|ms| ms >= expiry_ms)
+        h.heard_ms.is_some_and(|ms| u128::from(ms) >= self.expiry().as_millis())
+    }
+
+    fn expiry(&self) -> Duration {
+        setup::timing(&self.context.definition).expiry()
     }
 
     fn deaf(&self) -> String {
         let since = self.frame_heard.map_or("since this agent started".into(), |at| {
-            format!("for {} s", self.now.since(at).as_secs())
+            format!("for {} s", self.now.since(at).as_millis().div_ceil(1000))
         });
         format!(
             "this host hears nothing: no frame of another machine has come in by {} {since}, so it serves nobody",

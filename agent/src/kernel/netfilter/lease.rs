@@ -3,14 +3,17 @@
 //! It waits for no other work on the rules, however large: a renewal sends some frames and reads one small set. Only this thread
 //! changes that set, apart from installations, which make the tables anew.
 
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use nix::sys::socket::{setsockopt, sockopt};
 use onemac_core::time::Time;
 use onemac_rules::netlink::{Commits, Error, Netfilter as Rules, Renewed};
-use onemac_rules::{Lease, Renewal, Wanted};
+use onemac_rules::{HERE, Lease, Renewal, Wanted};
 
 use super::{Request, Shared, ask_for_check};
 use crate::clock;
@@ -20,6 +23,9 @@ use crate::priority;
 const RENEWAL: &str = "renewal";
 /// Renewals by transaction in a row after which the agent warns.
 const COMMITS: u32 = 10;
+
+/// Port whose servers throw everything away (RFC 863).
+const DISCARD: u16 = 9;
 
 /// A handle on the thread; clones are the same.
 #[derive(Clone)]
@@ -183,6 +189,10 @@ impl LeaseThread {
             Ok(renewed) => {
                 self.shared.renewed.store((until - lease.early(longest)).0, Ordering::Release);
                 self.tell_how(renewed, &renewal.device);
+                if let Some(vip) = renewal.awake_at {
+                    // Without it, own programs ask other hosts.
+                    let _ = say_awake(vip);
+                }
                 if std::mem::take(&mut lock(&self.terms).awaited) {
                     let _ = self.requests.send(Request::Renewed);
                 }
@@ -224,6 +234,14 @@ impl LeaseThread {
         }
         self.clock_offset = offset;
     }
+}
+
+/// Tells the rules for own programs that the agent lives, by the mark of a packet that stays on this host.
+fn say_awake(vip: IpAddr) -> io::Result<()> {
+    let any: IpAddr = if vip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0))?;
+    setsockopt(&socket, sockopt::Mark, &HERE)?;
+    socket.send_to(&[], (vip, DISCARD)).map(drop)
 }
 
 /// Returns the rest of a lease, by both clocks; none if it is over.

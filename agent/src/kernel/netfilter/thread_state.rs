@@ -17,6 +17,7 @@ use super::lease::{self, Keeper};
 use super::{Committed, Leftover, Request, RulesState, Shared};
 use crate::clock;
 use crate::events::{Kind, News};
+use crate::kernel::cut;
 use crate::kernel::xdp::Sieve;
 use crate::random;
 
@@ -178,7 +179,20 @@ impl State {
         if both.len() > self.wanted.elsewhere.len() && both.len() <= ELSEWHERE_MAX {
             self.stays = Some(std::mem::replace(&mut self.wanted.elsewhere, both));
         }
-        self.write(&from)
+        let done = self.write(&from);
+        // Other hosts accept only after this change is reported.
+        for service in cut::given_up(&from.services, &self.wanted.services) {
+            match cut::cut(&self.wanted, service) {
+                Ok(0) => {}
+                Ok(count) => tracing::info!("{count} connections of {} have been cut", service.name),
+                Err(error) => tracing::warn!(
+                    "the connections of {} cannot be cut ({error}; the kernel needs CONFIG_INET_DIAG_DESTROY): clients \
+                     are cut off, and the server notices by itself",
+                    service.name
+                ),
+            }
+        }
+        done
     }
 
     /// Changes the elements of the kernel's sets from the former wanted state to the present one.
@@ -503,6 +517,7 @@ mod tests {
             second_mask: false,
             cluster_mac: MacAddr([2, 0xbf, 192, 0, 2, 53]),
             vips: vec!["192.0.2.53".parse().unwrap()],
+            router: false,
             slices: 16,
             seed: 1,
             services: Vec::new(),

@@ -29,10 +29,12 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time after which a failed attempt to write a checkpoint is repeated.
 const KEEP_AGAIN: At = 1000 * MS;
 
-/// Returns the services whose connections are followed.
+/// Returns the services whose connections are followed. Every third run has one with sessions.
 pub(super) fn follow(config: &Config) -> Follow {
+    let names = || config.services.iter().map(|s| s.name.clone());
     Follow {
-        services: config.services.iter().map(|s| s.name.clone()).collect(),
+        services: names().collect(),
+        sessions: names().skip(1).filter(|_| config.seed.is_multiple_of(3)).collect(),
         drain_timeout: DRAIN_TIMEOUT,
     }
 }

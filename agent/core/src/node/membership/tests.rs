@@ -54,7 +54,7 @@ fn only_later_reports_of_configured_hosts_are_news() {
         let mut cluster = node.cluster.clone();
         cluster.definition = OTHER;
         cluster.hosts = [("staged".into(), 1)].into();
-        let follow = Follow { services: [].into(), drain_timeout: ms(0) };
+        let follow = Follow { drain_timeout: ms(0), ..Follow::default() };
         node.stage(Staged { cluster, follow, sources: Sources::new() });
         peer(&mut node, "a").heard = NOW - ms(100);
         let state = if name == "leaving" { HostState::Leaving } else { HostState::Serving };

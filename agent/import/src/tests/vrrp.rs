@@ -1,0 +1,170 @@
+//! VRRP instances: their addresses, machines, scripts and devices.
+
+use super::*;
+
+#[test]
+fn two_families_are_one_cluster_and_its_scripts_decide() {
+    let peers = |net: &str| {
+        format!(
+            "unicast_src_ip {net}1\nunicast_peer {{\n{net}2\n{net}3\n}}\ntrack_script {{\nalive\n}}\nstate MASTER"
+        )
+    };
+    let text = "vrrp_script alive {\nscript \"killall -0 proxy\"\ninterval 2\nuser bob\nweight -20\n}\n"
+        .to_owned()
+        + &instance("four", &peers("192.0.2.1"), "192.0.2.80/24")
+        + &instance("six", &peers("2001:db8::1"), "2001:db8::80");
+    let (definition, told) = read(keepalived, &text);
+    assert_eq!((definition.hosts.len(), definition.vips.len(), told.as_str()), (3, 2, ""));
+    let [service] = &definition.services[..] else { panic!("{:?}", definition.services) };
+    assert_eq!((service.mode, service.preempt), (Mode::Single, true));
+    let check = service.check.as_ref().unwrap();
+    let command = ["/usr/bin/env", "killall", "-0", "proxy"].map(String::from).to_vec();
+    assert_eq!(check.kind, CheckKind::Exec { command, user: Some("bob".into()) });
+}
+
+#[test]
+fn two_scripts_find_a_failure_as_soon_as_one() {
+    let script =
+        |name: &str| format!("vrrp_script {name} {{\nscript /bin/{name}\ninterval 30\nuser bob\n}}\n");
+    let text = script("a") + &script("b") + &instance("i", "track_script {\na\nb\n}", "192.0.2.1");
+    let (definition, told) = read(keepalived, &text);
+    let check = definition.services[0].check.as_ref().unwrap();
+    assert_eq!((check.interval.as_secs(), check.timeout.as_secs(), told.as_str()), (30, 30, ""));
+}
+
+#[test]
+fn crossed_priorities_are_a_host_for_each_address() {
+    let text = instance("north", "state MASTER\npreempt_delay 60", "192.0.2.10")
+        + &instance("south", "state BACKUP", "192.0.2.20");
+    let (definition, told) = read(keepalived, &text);
+    let order = |name: &str| {
+        let service = definition.service(name).unwrap();
+        let hosts: Vec<&str> = service.hosts.iter().map(|host| host.name.as_str()).collect();
+        (service.vips[0].to_string(), hosts.join(" "), service.preempt)
+    };
+    // The order of the definition's own list is the same as none.
+    assert_eq!(order("north"), ("192.0.2.10".into(), String::new(), true));
+    assert_eq!(definition.service("north").unwrap().preempt_delay.unwrap().as_secs(), 60);
+    assert_eq!(order("south"), ("192.0.2.20".into(), "director2 director1".into(), true));
+    assert_eq!(told, "");
+}
+
+/// A weight only changes the priority; without one, the last machine gives up the addresses, too.
+#[test]
+fn while_a_script_without_weight_fails_everywhere_nobody_answers() {
+    for (weight, own, leader) in
+        [("", "", Some("one")), ("weight 0", "", Some("one")), ("", "weight -5", None)]
+    {
+        let script = format!("vrrp_script s {{\nscript /bin/true\n{weight}\n}}\n");
+        let text = script + &instance("one", &format!("track_script {{\ns {own}\n}}"), "192.0.2.1");
+        let (definition, told) = read(keepalived, &text);
+        let service = &definition.services[0];
+        let all_failed = if leader.is_some() { AllFailed::Silent } else { AllFailed::Serve };
+        assert_eq!((service.all_failed, service.check.is_some(), told.as_str()), (all_failed, true, ""));
+        assert_eq!(definition.service("default").unwrap().follows.as_deref(), leader);
+    }
+    let text = "vrrp_script s {\nscript /bin/true\n}\n".to_owned()
+        + &instance("one", "preempt_delay 5\ntrack_script {\ns\n}", "192.0.2.1");
+    let (definition, told) = read(keepalived, &text);
+    assert!(definition.services[0].preempt_delay.is_some(), "{:?}", definition.services);
+    assert!(told.lines().count() == 1 && told.contains("one goes on"), "{told}");
+    let script =
+        |name: &str, weight: &str| format!("vrrp_script {name} {{\nscript /bin/true\n{weight}\n}}\n");
+    let both = instance("one", "track_script {\na\nb\n}", "192.0.2.1");
+    let (definition, told) = read(keepalived, &(script("a", "") + &script("b", "weight 2") + &both));
+    assert_eq!(definition.services[0].all_failed, AllFailed::Serve);
+    assert!(told.lines().count() == 1 && told.contains("one goes on"), "{told}");
+}
+
+#[test]
+fn a_script_that_keepalived_ignores_is_asked_for() {
+    let group = |more: &str| format!("vrrp_sync_group g {{\ngroup {{\none\n}}\n{more}\n}}\n");
+    for (weight, priority, group, asked) in [
+        (-20, 255, String::new(), 1),
+        (-20, 100, group(""), 1),
+        (-20, 100, group("sync_group_tracking_weight"), 0),
+        (0, 100, group(""), 0),
+        (-20, 100, String::new(), 0),
+    ] {
+        let text = format!("vrrp_script s {{\nscript /bin/true\nweight {weight}\n}}\n{group}")
+            + &instance("one", &format!("priority {priority}\ntrack_script {{\ns\n}}"), "192.0.2.1");
+        let notes = keepalived(&text).unwrap().placeholders;
+        let found = notes.iter().filter(|note| note.what.contains("keepalived ignores the script s")).count();
+        assert_eq!(found, asked, "{text}: {notes:?}");
+    }
+}
+
+/// Directors serve their virtual servers together, and one at a time has what else the instance has.
+#[test]
+fn what_has_no_virtual_server_is_held_by_one_host() {
+    let script = "vrrp_script s {\nscript /bin/true\nuser bob\nweight 2\n}\n";
+    let tracked = "state MASTER\ntrack_script {\ns\n}";
+    let all = script.to_owned() + &instance("one", tracked, "192.0.2.1") + &virtual_server("", "");
+    let (definition, told) = read(keepalived, &all);
+    assert_eq!(definition.services.len(), 1);
+    assert!(told.lines().count() == 1 && told.starts_with("f:6: `track_script`"), "{told}");
+    let (definition, told) = read(keepalived, &all.replace("192.0.2.1\n}\n}", "192.0.2.1\n192.0.2.2\n}\n}"));
+    let rest = definition.service("default").unwrap();
+    assert_eq!((rest.mode, rest.check.is_some(), told.as_str()), (Mode::Single, true, ""));
+}
+
+#[test]
+fn two_sides_that_move_together_are_a_router() {
+    let inner = instance("in", "", "10.0.0.1/24").replace("eth0", "eth1");
+    let both = instance("out", "", "192.0.2.1") + &inner;
+    let group = "vrrp_sync_group both {\ngroup {\nout\nin\n}\n}\n";
+    let (definition, told) = read(keepalived, &(both.clone() + group));
+    assert_eq!(definition.vips, ["10.0.0.1".parse::<std::net::IpAddr>().unwrap()]);
+    assert!(definition.router && definition.hosts[0].interface == "eth1");
+    assert!(told.contains("192.0.2.1 on eth0") && told.contains("masquerade"), "{told}");
+    let asked = keepalived(&(both.clone() + group)).unwrap().placeholders;
+    assert!(asked.iter().any(|note| note.what.contains("remove `router`")), "{asked:?}");
+    let (definition, _) = read(keepalived, &both);
+    assert!(!definition.router);
+}
+
+/// IPv6 instances begin with a link-local address.
+#[test]
+fn an_address_that_nobody_can_share_costs_no_other() {
+    let six = instance("six", "priority 50", "fe80::1\n2001:db8::1");
+    let (definition, told) = read(keepalived, &(instance("four", "state MASTER", "192.0.2.1") + &six));
+    assert_eq!(definition.service("six").unwrap().vips, ["2001:db8::1".parse::<std::net::IpAddr>().unwrap()]);
+    assert!(told.lines().count() == 1 && told.contains("fe80::1: it is a link-local address"), "{told}");
+}
+
+#[test]
+fn a_tracked_device_is_told_unless_clients_arrive_there() {
+    let tracked = "track_interface {\neth0\neth1 weight -20\n}\n";
+    let text = instance("one", tracked, "192.0.2.1\n198.51.100.1 dev eth1");
+    let group = "vrrp_sync_group g {\ngroup {\none\n}\ntrack_interface {\neth2\n}\n}\n";
+    let (_, told) = read(keepalived, &(text + group));
+    for device in ["eth1 weight -20", "eth2"] {
+        assert!(told.contains(&format!("`track_interface {device}`")), "{told}");
+    }
+}
+
+#[test]
+fn clients_arrive_on_no_device_that_only_holds_an_address() {
+    for (device, arriving) in [("lo", "eth0"), ("tunl0", "eth0"), ("dummy1", "eth0"), ("eth1", "eth1")] {
+        let tracked = format!("track_interface {{\n{arriving}\n}}");
+        let text = instance("one", &tracked, &format!("192.0.2.1 dev {device}"));
+        let (definition, told) = read(keepalived, &text);
+        assert_eq!((definition.hosts[0].interface.as_str(), told.as_str()), (arriving, ""), "{device}");
+    }
+}
+
+#[test]
+fn an_address_on_another_device_is_told_and_left_out() {
+    let other = instance("in", "", "10.0.0.1/24").replace("eth0", "eth1");
+    let (definition, told) = read(keepalived, &(instance("out", "", "192.0.2.1") + &other));
+    assert_eq!(definition.vips.len(), 1);
+    assert!(told.contains("f:12: 10.0.0.1 is on the device eth1"), "{told}");
+}
+
+#[test]
+fn a_script_that_counts_the_other_way_round_is_told() {
+    let tracked = "track_script {\ns weight 5 reverse\n}";
+    let text = "vrrp_script s {\nscript /bin/true\n}\n".to_owned() + &instance("one", tracked, "192.0.2.1");
+    let (_, told) = read(keepalived, &text);
+    assert!(told.contains("`reverse`"), "{told}");
+}

@@ -1,0 +1,65 @@
+//! Completions. The shell's script asks this program at each press of the key, so they offer the names of hosts and services.
+
+use std::env;
+use std::path::{Path, PathBuf};
+
+use clap::{Arg, Command};
+use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
+use clap_complete::env::{CompleteEnv, Shells};
+
+use super::{DEFAULT_DEFINITION, examples};
+use crate::command::whole_status;
+use crate::control::DEFAULT_RUN_DIR;
+use crate::setup::read_definition;
+
+/// The variable by which the shell's script asks.
+const VARIABLE: &str = "ONEMAC_COMPLETE";
+const PROGRAM: &str = "onemac";
+
+/// Answers the shell's script, if that is who asks, and ends the program then.
+pub fn answer() {
+    CompleteEnv::with_factory(|| named(examples::command())).var(VARIABLE).bin(PROGRAM).complete();
+}
+
+/// The script of a shell.
+pub(crate) fn script(shell: clap_complete::Shell) -> std::io::Result<String> {
+    let mut script = Vec::new();
+    if let Some(shell) = Shells::builtins().completer(&shell.to_string()) {
+        shell.write_registration(VARIABLE, PROGRAM, PROGRAM, PROGRAM, &mut script)?;
+    }
+    Ok(String::from_utf8_lossy(&script).into_owned())
+}
+
+/// The command, which offers names wherever one is expected.
+fn named(command: Command) -> Command {
+    let offer = |arg: Arg| match arg.get_id().as_str() {
+        "host" | "alive" => arg.add(ArgValueCandidates::new(|| names().0)),
+        "service" => arg.add(ArgValueCandidates::new(|| names().1)),
+        _ => arg,
+    };
+    command.mut_args(offer).mut_subcommands(named)
+}
+
+/// The hosts and the services: of the definition in the command line, else of the running agent, else of the usual definition.
+fn names() -> (Vec<CompletionCandidate>, Vec<CompletionCandidate>) {
+    let words: Vec<PathBuf> = env::args_os().map(PathBuf::from).collect();
+    let of_file = |file: &Path| {
+        let definition = read_definition(file).ok()?;
+        let hosts = definition.hosts.into_iter().map(|host| host.name).collect();
+        Some((hosts, definition.services.into_iter().map(|service| service.name).collect()))
+    };
+    let is_definition = |word: &&PathBuf| word.extension().is_some_and(|end| end == "yaml") && word.is_file();
+    let run_dir = words.iter().skip_while(|word| word.as_os_str() != "--run-dir").nth(1);
+    let of_agent = || {
+        let status = whole_status(run_dir.map_or(Path::new(DEFAULT_RUN_DIR), PathBuf::as_path)).ok()?;
+        let hosts = status.hosts.into_iter().map(|host| host.name).collect();
+        Some((hosts, status.services.into_iter().map(|service| service.name).collect()))
+    };
+    let found: Option<(Vec<String>, Vec<String>)> = match words.iter().find(is_definition) {
+        Some(file) => of_file(file),
+        None => of_agent().or_else(|| of_file(Path::new(DEFAULT_DEFINITION))),
+    };
+    let (hosts, services) = found.unwrap_or_default();
+    let offered = |names: Vec<String>| names.into_iter().map(CompletionCandidate::new).collect();
+    (offered(hosts), offered(services))
+}

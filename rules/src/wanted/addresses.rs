@@ -1,0 +1,60 @@
+//! Services that take everything for some shared addresses: as `default` does for all, with no element for each port.
+
+use super::{Plan, Service, chain, fields::*, goto, rule};
+use crate::model::*;
+
+impl Service {
+    /// Whether it takes everything for its addresses, whatever the protocol and port.
+    pub fn takes_all(&self) -> bool {
+        self.ports.as_ref().is_some_and(Vec::is_empty)
+    }
+
+    fn address_chain(&self) -> String {
+        self.own("address")
+    }
+}
+
+impl Plan<'_> {
+    fn whole_addresses(&self) -> impl Iterator<Item = &Service> {
+        self.by_port().filter(|service| service.takes_all())
+    }
+
+    /// Rules before the first look.
+    pub(super) fn addresses_first(&self) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        for service in self.whole_addresses() {
+            for (is_ip4, protocol) in [(true, IP), (false, IP6)] {
+                let Some(is_for) = self.is_for(service, is_ip4) else { continue };
+                let is_this = Statement::Compare(Expr::Protocol, Op::Eq, protocol);
+                rules.push(rule(
+                    "A service that takes everything for its addresses.",
+                    "the address says which service",
+                    vec![is_for, is_this, goto(&service.address_chain())],
+                ));
+            }
+        }
+        rules
+    }
+
+    pub(super) fn address_chains(&self) -> Vec<Chain> {
+        let versions = [(self.vips4.is_empty(), WHOLE4), (self.vips6.is_empty(), WHOLE6)].into_iter();
+        let whole = versions.filter(|(is_absent, _)| !is_absent).map(|(_, whole)| whole);
+        let errors: Vec<_> =
+            self.icmp_errors().into_iter().zip(whole).map(|(error, whole)| vec![error, whole]).collect();
+        let chain = |service: &Service| {
+            let error = |error: &Vec<Statement>| {
+                let to = [error.clone(), vec![goto(&service.errors_chain())]].concat();
+                rule("An error comes from any router: the packet that it quotes tells the client.", "", to)
+            };
+            let mut rules: Vec<Rule> = errors.iter().map(error).collect();
+            rules.push(rule("All else by its source.", "", vec![goto(&service.chain())]));
+            chain(
+                &service.address_chain(),
+                "everything for some addresses",
+                "All packets for its addresses.",
+                rules,
+            )
+        };
+        self.whole_addresses().map(chain).collect()
+    }
+}
