@@ -10,21 +10,26 @@ use super::membership::Peer;
 use super::{Broken, Node, Phase};
 use crate::health::{Health, Rules};
 use crate::report::HostState;
-use crate::time::Time;
+use crate::time::{Time, Timing};
 
-/// Number of heartbeats in a row for which a host must be sound.
+/// Least number of heartbeats in a row for which a host must be sound.
 const RISE: u8 = 10;
-/// Interval of the health rules; with [`RISE`] the first pause is 10 s.
-const INTERVAL: Duration = Duration::from_millis(500);
+/// Pause after the second trouble.
+const FIRST_PAUSE: Duration = Duration::from_secs(10);
 
 /// Time for which a host in trouble assumes that a silent host still runs.
 const REMEMBERED: Duration = Duration::from_secs(20);
 
-const RULES: Rules = Rules { interval: INTERVAL, fall: 1, rise: RISE };
+/// A host must also be sound for a lease: clients' frames that other hosts have answered may still be on their way to it.
+fn rules(timing: &Timing) -> Rules {
+    let lease = timing.lease.as_nanos() / timing.heartbeat.as_nanos().max(1);
+    let rise = u8::try_from(lease).unwrap_or(u8::MAX).max(RISE);
+    Rules { interval: (FIRST_PAUSE / u32::from(rise)).max(timing.heartbeat) / 2, fall: 1, rise }
+}
 
 /// The soundness of a host that has had no trouble yet.
-pub(super) fn sound(now: Time) -> Health {
-    Health::known(RULES, true, Time::default()).continued(RULES, now)
+pub(super) fn sound(timing: &Timing, now: Time) -> Health {
+    Health::known(rules(timing), true, Time::default()).continued(rules(timing), now)
 }
 
 impl Node {
@@ -78,7 +83,7 @@ impl Node {
 
     /// Continues the judgement in a new incarnation, where the time without one does not count as silence.
     pub(super) fn keep_soundness(&mut self, now: Time) {
-        self.soundness = self.soundness.clone().continued(RULES, now);
+        self.soundness = self.soundness.clone().continued(rules(&self.timing), now);
     }
 
     /// Judges the soundness, at each heartbeat.
@@ -186,6 +191,16 @@ mod tests {
         };
         let after: Vec<u64> = [true, true, true, false].map(&mut returns).into();
         assert_eq!(after, [1000, 10_000, 20_000, 100]);
+    }
+
+    #[test]
+    fn with_a_long_lease_a_host_is_sound_for_as_long() {
+        let mut node = host(&["a"]);
+        node.timing.lease = ms(3000);
+        node.was_in_trouble(NOW);
+        node.begin(NOW, 8);
+        node.committed(NOW, node.change_id, true);
+        assert_eq!(returns_after(&mut node, true), 3000);
     }
 
     #[test]

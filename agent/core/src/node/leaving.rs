@@ -115,7 +115,8 @@ impl Node {
     /// Time limit of a leave in which no host takes over: two expiries, long enough for a death in its midst. A host
     /// without others ends at once.
     pub(super) fn leave_limit(&self) -> Duration {
-        if self.cluster.hosts.len() > 1 { self.timing.expiry() * 2 } else { Duration::ZERO }
+        let has_others = self.cluster.hosts.keys().any(|host| *host != self.me);
+        if has_others { self.timing.expiry() * 2 } else { Duration::ZERO }
     }
 
     /// Ends this host. If it still holds slices it sends no last report: the others must wait for its lease.

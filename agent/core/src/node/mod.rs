@@ -252,7 +252,7 @@ impl Node {
             moves_stale: true,
             connections: Connections::new(follow),
             seeing: sight::seeing(timing.heartbeat, false, now),
-            soundness: aside::sound(now),
+            soundness: aside::sound(&timing, now),
             last_step: now,
             next_heartbeat: now,
             ..Node::default()
@@ -400,8 +400,10 @@ impl Node {
         };
         // An agent that ran late itself does not know how late the answers were.
         let was_awake = self.slept.is_none_or(|at| now.since(at) > self.timing.lease);
-        // The lease also ends when the others have died: that is no trouble of this host.
-        let hears = self.peers.values().any(|p| p.alive && now.since(p.heard) < self.timing.silence());
+        // The lease also ends when the others have died, perhaps while the last agent ran: that is no trouble of this host.
+        let is_heard =
+            |p: &Peer| p.alive && p.answered.is_some() && now.since(p.heard) < self.timing.silence();
+        let hears = self.peers.values().any(is_heard);
         if why == Event::LeaseLapsed && was_awake && hears && gap < self.timing.silence() {
             self.was_in_trouble(now);
         }

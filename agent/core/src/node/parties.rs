@@ -96,7 +96,10 @@ impl Node {
     /// same definition.
     pub(super) fn outvoted_by(&self) -> Option<Vec<String>> {
         let ours = self.cluster.definition;
-        let alive: Vec<&Report> = self.all_living().collect();
+        self.all_living().find(|report| report.definition != ours)?;
+        // A host that only waits for its connections has no vote: it would keep the others from serving, and not serve itself.
+        let votes = |report: &&Report| report.state != HostState::Leaving || report.part() == Part::Serves;
+        let alive: Vec<&Report> = self.all_living().filter(votes).collect();
         let mut parties: BTreeMap<DefinitionId, Vec<&Report>> = BTreeMap::new();
         for report in alive.iter().filter(|r| r.definition != ours && !self.will_agree_on_definition(r)) {
             parties.entry(report.definition).or_default().push(report);

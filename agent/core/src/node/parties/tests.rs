@@ -16,7 +16,7 @@ fn names(hosts: &[&str]) -> Vec<String> {
 
 #[test]
 fn which_definition_gives_way() {
-    use HostState::{Joining, Serving};
+    use HostState::{Joining, Leaving, Serving};
     type Others = [(u8, HostState); 3];
     // Whether this host serves, the others' definitions (ours is 5) and phases, and the hosts that it gives way to.
     let cases: &[(bool, Others, Option<&[&str]>)] = &[
@@ -28,6 +28,8 @@ fn which_definition_gives_way() {
         (true, [(9, Joining), (9, Serving), (9, Joining)], Some(&["a", "c", "d"])),
         // A host that serves does not give way to hosts that wait.
         (true, [(9, Joining), (9, Joining), (9, Joining)], None),
+        // Nor does any host give way to those that have handed over.
+        (false, [(9, Leaving), (9, Leaving), (9, Leaving)], None),
         // Otherwise the one with the greater digest.
         (false, [(9, Serving), (5, Serving), (5, Joining)], None),
         (false, [(1, Joining), (1, Joining), (1, Joining)], Some(&["a", "c", "d"])),
