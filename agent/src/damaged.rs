@@ -14,13 +14,12 @@ use onemac_core::time::Time;
 use onemac_decisions::exchange::Via;
 use onemac_testkit::damage::{self, Samples};
 
-use self::conversation::{Host, conversation, definition, secrets};
+use self::conversation::{Host, conversation, secrets};
 use crate::gossip::auth::{Authenticator, Kind};
 use crate::gossip::peer_message::PeerMessage;
 use crate::gossip::probe::Probe;
 use crate::messages::{AdminCommand, BackendRequest, CommandRequest};
 use crate::secret::Secrets;
-use crate::setup;
 
 fn address(n: u8) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, n], 7946))
@@ -132,16 +131,10 @@ fn damaged_checkpoints() {
     damage::hand("checkpoints", &samples, |text| {
         let Ok(checkpoint) = serde_json::from_slice(text) else { return };
         let start = Start {
-            host: "a".into(),
-            mac: [0; 6],
-            cluster: setup::cluster(definition(), &secrets()),
-            timing: setup::timing(definition()),
-            partition: setup::partition(definition()),
-            follow: setup::follow(definition()),
             incarnation: 5000,
-            leftover: Default::default(),
             lease_until: Some(Time::from_millis(4500)),
             checkpoint: Some(checkpoint),
+            ..conversation::definitions("a").start()
         };
         let now = Time::from_millis(4000);
         let mut a = Host::with(Node::start(start, now), "a", 1, now);

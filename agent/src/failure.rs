@@ -2,6 +2,8 @@
 
 use std::fmt::Display;
 
+use onemac_decisions::refusal::Refusal;
+
 /// Failure of a command.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
@@ -47,6 +49,15 @@ impl Failure {
 
     pub fn usage(what: impl Display) -> Self {
         Failure::Usage(what.to_string())
+    }
+}
+
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Failed(why) => Failure::Failed(why),
+            Refusal::Usage(why) => Failure::Usage(why),
+        }
     }
 }
 

@@ -35,6 +35,7 @@ mod reach;
 mod realserver;
 mod record;
 mod remembered;
+mod runtime;
 mod secret;
 mod setup;
 mod traffic;

@@ -8,7 +8,6 @@ mod fault;
 pub use self::fault::{About, Problem, Warning};
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -18,16 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::director::command::BackendCommand;
 
+pub use onemac_decisions::commands::AdminCommand;
+pub use onemac_decisions::health::{HELD_OUT, RETURNS, UNTRIED};
 pub use onemac_decisions::message::VERSION;
-
-/// Reason for which a service, or a real server of one, is unhealthy before its first results.
-pub const UNTRIED: &str = "its check has no result yet";
-
-/// Reason for which a service counts as unhealthy although it answers again: it has failed too often of late.
-pub const HELD_OUT: &str = "it answers again, but fails often: held out for a while";
-
-/// Reason for which a healthy service counts as unhealthy for a while: a preferred host has just returned.
-pub const RETURNS: &str = "it is well, and waits for `preempt_delay`";
 
 /// Text of `onemac --version` after the name: version and protocols of the program, the latest first. An agent reads it to learn
 /// whether an upgraded program can go on in its place ([`speaks_ours`]). Release 0.1 reads the last protocol alone.
@@ -39,50 +31,6 @@ pub fn version_text() -> String {
 /// Whether a program with this `--version` text understands the other hosts of its cluster.
 pub fn speaks_ours(version: &str) -> bool {
     version.contains(&format!("(protocol {VERSION})"))
-}
-
-/// A command of an operator to one host.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum AdminCommand {
-    /// Take no new flows of a service, or of all.
-    Drain {
-        service: Option<String>,
-    },
-    Resume {
-        service: Option<String>,
-    },
-    Weight {
-        /// Weight from 0 to 100.
-        weight: u8,
-    },
-    // Hosts of protocol 7 do not know the variants below.
-    /// Replace the definition file by this text, and read it.
-    Apply {
-        definition: String,
-        /// Whether to accept a definition by which no host would serve.
-        force: bool,
-    },
-    /// Put the former file back if the present one has this text, and read it.
-    TakeBack {
-        definition: String,
-    },
-}
-
-impl fmt::Display for AdminCommand {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (what, service) = match self {
-            AdminCommand::Drain { service } => ("drain", service),
-            AdminCommand::Resume { service } => ("resume", service),
-            AdminCommand::Weight { weight } => return write!(f, "weight {weight}"),
-            AdminCommand::Apply { .. } => return f.write_str("apply a definition"),
-            AdminCommand::TakeBack { .. } => return f.write_str("take a definition back"),
-        };
-        match service {
-            Some(service) => write!(f, "{what} --service {service}"),
-            None => f.write_str(what),
-        }
-    }
 }
 
 impl Status {
@@ -108,6 +56,9 @@ pub struct Status {
     #[serde(default)]
     pub expiry_ms: u64,
     pub hosts: Vec<Host>,
+    /// Hosts that were taken out of the definition and still run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub leaving: Vec<String>,
     pub services: Vec<Service>,
     /// Delivery probes received, by receiving host, then by sending host.
     #[serde(default)]

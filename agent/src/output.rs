@@ -3,6 +3,8 @@
 use std::fmt;
 use std::io::{self, Write};
 
+use crate::failure::{Failure, Result};
+
 macro_rules! print {
     ($($text:tt)*) => { $crate::output::write(format_args!($($text)*)) };
 }
@@ -18,4 +20,10 @@ pub fn write(text: fmt::Arguments<'_>) {
         eprintln!("onemac: cannot write to standard output: {error}");
         std::process::exit(1);
     }
+}
+
+/// Prints a value as JSON.
+pub fn print_json(value: &impl serde::Serialize) -> Result<()> {
+    println!("{}", serde_json::to_string_pretty(value).map_err(Failure::failed)?);
+    Ok(())
 }

@@ -2,11 +2,10 @@
 
 mod short;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use onemac_core::ownership::Table;
-use onemac_core::view::{DefinitionId, Member};
+use onemac_decisions::for_core::table;
 use onemac_definition::{Definition, Host};
 use onemac_rules::model::{Chain, Ruleset};
 use onemac_rules::sysctl::{self, Sysctl};
@@ -79,25 +78,6 @@ pub struct Setting {
     pub name: String,
     pub value: u32,
     pub reason: &'static str,
-}
-
-/// Returns the ownership table of a service, healthy on all of these hosts. No host owns a slice where they are too few to serve
-/// (`partition: majority`).
-pub fn table(definition: &Definition, service: &str, alive: &[String]) -> Table {
-    let cluster = setup::named_cluster(definition, DefinitionId([0; 16]));
-    let member = |h: &Host| Member {
-        incarnation: 0,
-        weight: h.weight,
-        eligible: true,
-        drained: BTreeSet::new(),
-        ill: BTreeSet::new(),
-        holds: BTreeSet::new(),
-        blind: false,
-    };
-    let may_serve = setup::partition(definition).suffices(&cluster, |host| alive.contains(host));
-    let living = definition.hosts.iter().filter(|h| may_serve && alive.contains(&h.name));
-    let members = living.map(|h| (h.name.clone(), member(h))).collect();
-    setup::core_service(definition, service).table(&cluster, &members)
 }
 
 /// Returns the plan for `host`. `wanted` is the part that does not depend on the living hosts.

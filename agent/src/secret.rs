@@ -163,6 +163,11 @@ impl Secrets {
         [Some(&self.first), self.second.as_ref()].into_iter().flatten().map(Secret::key).collect()
     }
 
+    /// Returns the same keys without their names, for frames.
+    pub fn frame_keys(&self) -> Vec<[u8; 32]> {
+        self.keys().into_iter().map(|key| key.gossip).collect()
+    }
+
     /// Returns the names of the accepted secrets; this host sends with the first.
     pub fn ids(&self) -> Vec<SecretId> {
         self.keys().iter().map(|key| key.id).collect()

@@ -1,18 +1,15 @@
 //! From files to the context of an agent: the definition, the secret, and everything derived from them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use onemac_core::node::{Follow, Partition, Sources};
-use onemac_core::service::{Mode, Service};
-use onemac_core::time::Timing;
-use onemac_core::view::{Cluster, DefinitionId};
+pub use onemac_decisions::for_core::{DEFAULT_SERVICE, follow, service_at, services, timing};
+use onemac_decisions::for_core::{host_named, is_translated, no_host};
 use onemac_definition::{
-    AllFailed, Backends, Definition, Engine, GATEWAY_DEVICE, Host, Keyword as _, Method, Protocol,
-    SHARED_DEVICE, ServerAddress, Track,
+    Definition, GATEWAY_DEVICE, Host, Keyword as _, Method, Protocol, SHARED_DEVICE, Track,
 };
 use onemac_rules::{Affinity, Gateway, MacAddr, Probes, Wanted, gateway_mac};
 
@@ -23,9 +20,6 @@ use crate::secret::Secrets;
 
 /// Size of the largest file that is read as a definition. The largest definition has some hundred KiB.
 const DEFINITION_MAX: u64 = 16 << 20;
-
-/// Name of the service of a definition without `services`.
-pub const DEFAULT_SERVICE: &str = "default";
 
 /// Reads and validates the definition in `file`, for every command but `check`, so that all accept the same ones.
 pub fn load_definition(file: &Path) -> Result<Definition> {
@@ -72,12 +66,10 @@ pub fn pick_host<'a>(definition: &'a Definition, wanted: Option<&str>) -> Result
     let found = host_named(definition, wanted.unwrap_or(&machine));
     let found = found.or_else(|| by_address(definition).filter(|_| wanted.is_none()));
     found.ok_or_else(|| {
-        let names: Vec<&str> = definition.hosts.iter().map(|h| h.name.as_str()).collect();
-        let who = match wanted {
-            Some(name) => format!("no host `{name}`"),
-            None => format!("no host has this machine's name `{machine}` (or say --host)"),
-        };
-        Failure::usage(format_args!("{who} in the definition; its hosts are {}", names.join(", ")))
+        Failure::Usage(match wanted {
+            Some(name) => no_host(definition, &format!("`{name}`")),
+            None => no_host(definition, &format!("has this machine's name `{machine}` (or say --host)")),
+        })
     })
 }
 
@@ -98,33 +90,12 @@ fn by_address(definition: &Definition) -> Option<&Host> {
     found.next().filter(|_| found.next().is_none())
 }
 
-/// Returns the host with this name; or the only one whose name differs by a domain alone.
-fn host_named<'a>(definition: &'a Definition, name: &str) -> Option<&'a Host> {
-    let (first, domain) = name.split_once('.').unzip();
-    let is_it = |host: &&Host| match domain {
-        Some(_) => Some(host.name.as_str()) == first,
-        None => host.name.split_once('.').is_some_and(|(first, _)| first == name),
-    };
-    let mut alike = definition.hosts.iter().filter(is_it);
-    definition.host(name).or_else(|| alike.next().filter(|_| alike.next().is_none()))
-}
-
 /// Reads a list of host names such as `--alive ns1,ns2`; `None` means all.
 pub fn alive_hosts(definition: &Definition, alive: Option<&[String]>) -> Result<Vec<String>> {
     let Some(names) = alive else {
         return Ok(definition.hosts.iter().map(|h| h.name.clone()).collect());
     };
     names.iter().map(|n| pick_host(definition, Some(n.trim())).map(|h| h.name.clone())).collect()
-}
-
-/// Returns the names of a definition's services. The service `default` takes the rest (other ports, ARP, ICMP); if the definition
-/// does not list it, it comes last.
-pub fn services(definition: &Definition) -> Vec<String> {
-    let mut names: Vec<String> = definition.services.iter().map(|s| s.name.clone()).collect();
-    if !names.iter().any(|name| name == DEFAULT_SERVICE) {
-        names.push(DEFAULT_SERVICE.into());
-    }
-    names
 }
 
 /// Returns the services for the kernel's rules, with no slice accepted yet.
@@ -154,8 +125,7 @@ pub fn kernel_services(definition: &Definition) -> Vec<onemac_rules::Service> {
 
 /// Returns the properties of a client that decide its slice of a service.
 pub fn affinity(definition: &Definition, service: &str) -> Affinity {
-    let written = definition.service(service);
-    match written.map_or(definition.affinity, |s| s.affinity) {
+    match onemac_decisions::for_core::affinity(definition, service) {
         onemac_definition::Affinity::Client => Affinity::Client,
         onemac_definition::Affinity::Network => Affinity::Network,
         onemac_definition::Affinity::ClientPort => Affinity::ClientPort,
@@ -259,228 +229,17 @@ fn ports(service: &onemac_definition::Service) -> Vec<(onemac_rules::Protocol, u
     service.protocols.iter().flat_map(|p| ports().map(move |port| (protocol(p), port))).collect()
 }
 
-/// Returns the services whose connections are followed: not those with `track: never`, and those of UDP alone only with `track:
-/// sessions`. An unlisted `default` is followed where another service is: conntrack works for the whole host then.
-pub fn follow(definition: &Definition) -> Follow {
-    let tcp = |s: &onemac_definition::Service| {
-        let tcp = s.protocols.is_empty() || s.protocols.contains(&Protocol::Tcp);
-        // Real servers that answer clients directly keep the connections themselves, and IPVS has a table of its own; every
-        // director sends a client to the same server. But each director is `local` to its own clients alone.
-        let passes = s.backends.is_some() && !is_translated(s) && !is_served_here_too(definition, s);
-        tcp && !passes && !s.cut_connections && (s.track != Track::Never || is_translated(s))
-    };
-    // Real servers keep the sessions of a service that is forwarded.
-    let keeps_sessions = |s: &&onemac_definition::Service| s.track == Track::Sessions && s.backends.is_none();
-    let sessions: BTreeSet<String> =
-        definition.services.iter().filter(keeps_sessions).map(|s| s.name.clone()).collect();
-    let mut services: BTreeSet<String> = match definition.services.as_slice() {
-        [] => [DEFAULT_SERVICE.into()].into(),
-        services => {
-            let written =
-                services.iter().filter(|s| tcp(s) || sessions.contains(&s.name)).map(|s| s.name.clone());
-            let mut followed: BTreeSet<String> = written.collect();
-            if !followed.is_empty() && definition.service(DEFAULT_SERVICE).is_none() {
-                followed.insert(DEFAULT_SERVICE.into());
-            }
-            followed
-        }
-    };
-    if definition.router && definition.service(DEFAULT_SERVICE).is_none() {
-        services.insert(DEFAULT_SERVICE.into());
-    }
-    Follow { services, sessions, drain_timeout: definition.timing.drain_timeout }
-}
-
 /// Returns the services with real servers, and their methods.
 pub fn forwarded(definition: &Definition) -> Vec<(&str, Method)> {
     let services = definition.services.iter();
     services.filter_map(|service| Some((service.name.as_str(), service.backends.as_ref()?.method))).collect()
 }
 
-/// Whether nftables forwards some clients unchanged and leaves others to the director itself. Where directors are each other's
-/// servers, connections of each other's clients stay in place anyway.
-fn is_served_here_too(definition: &Definition, service: &onemac_definition::Service) -> bool {
-    let is_host = |address: &ServerAddress| {
-        definition.hosts.iter().any(|host| *address == ServerAddress::Ip(host.gossip.ip()))
-    };
-    service.backends.as_ref().is_some_and(|backends| {
-        let by_nft = backends.method == Method::Direct && backends.forwarded_by() == Engine::Nft;
-        let mut servers = backends.servers.iter().map(|server| server.address);
-        by_nft
-            && servers.clone().any(|address| address == ServerAddress::Local)
-            && !servers.any(|a| is_host(&a))
-    })
-}
-
-/// Whether nftables translates the service's addresses, which it does by conntrack.
-fn is_translated(service: &onemac_definition::Service) -> bool {
-    let by_nft =
-        |backends: &Backends| backends.method == Method::Nat && backends.forwarded_by() == Engine::Nft;
-    service.backends.as_ref().is_some_and(by_nft)
-}
-
-/// Returns the services of a new definition that take traffic from other services of the one in force.
-pub fn sources(before: &Definition, after: &Definition) -> Sources {
-    let mut sources = Sources::new();
-    let mut takes = |to: &str, from: &str| {
-        if to != from {
-            sources.entry(to.to_owned()).or_default().insert(from.to_owned());
-        }
-    };
-    // One port for each range within which no service of either definition begins or ends.
-    let ranges = || before.services.iter().chain(&after.services).flat_map(|service| &service.ports);
-    let ports: BTreeSet<u16> =
-        ranges().flat_map(|range| [Some(range.first), range.last.checked_add(1)]).flatten().collect();
-    // A new address has had no traffic.
-    let vips: Vec<IpAddr> = after.vips.iter().copied().filter(|vip| before.vips.contains(vip)).collect();
-    for port in ports {
-        for protocol in [Protocol::Tcp, Protocol::Udp] {
-            for vip in &vips {
-                takes(service_at(after, *vip, protocol, port), service_at(before, *vip, protocol, port));
-            }
-        }
-    }
-    sources
-}
-
-/// Returns the service that has this port of a shared address. What is forwarded to other addresses belongs to `default`.
-pub fn service_at(definition: &Definition, vip: IpAddr, protocol: Protocol, port: u16) -> &str {
-    let has = |s: &&onemac_definition::Service| {
-        let is_for = definition.vips.contains(&vip) && (s.vips.is_empty() || s.vips.contains(&vip));
-        is_for && s.protocols.contains(&protocol) && s.ports.iter().any(|range| range.has(port))
-    };
-    definition.services.iter().find(has).map_or(DEFAULT_SERVICE, |s| &s.name)
-}
-
-/// Returns the keys of a new definition that only a restart of all agents can change; empty if a reload suffices.
-pub fn needs_restart(before: &Definition, after: &Definition, me: &str) -> Vec<String> {
-    let mut keys = Vec::new();
-    let mut differ = |key: &str, differs: bool| {
-        if differs {
-            keys.push(key.to_owned());
-        }
-    };
-    differ("cluster", before.cluster != after.cluster);
-    differ("secret_file", before.secret_file != after.secret_file);
-    differ("mac", before.mac != after.mac);
-    differ("link", before.link != after.link);
-    differ("slices", before.slices != after.slices);
-    differ("affinity", before.affinity != after.affinity);
-    for service in services(after).iter().filter(|name| services(before).contains(name)) {
-        // Hosts change one after the other: in between, a client would be in different slices on different hosts.
-        let differs = affinity(before, service) != affinity(after, service);
-        differ(&format!("affinity of {service}"), differs && before.affinity == after.affinity);
-    }
-    differ("router", before.router != after.router);
-    differ("xdp", before.xdp != after.xdp);
-    differ("partition", before.partition != after.partition);
-    differ("timing.heartbeat", before.timing.heartbeat != after.timing.heartbeat);
-    differ("timing.lease", before.timing.lease != after.timing.lease);
-    for host in &after.hosts {
-        if let Some(known) = before.host(&host.name) {
-            differ(&format!("gossip of {}", host.name), host.gossip != known.gossip);
-            differ(
-                &format!("interface of {}", host.name),
-                host.name == me && host.interface != known.interface,
-            );
-        }
-    }
-    keys
-}
-
-/// Returns the digest of a definition, as hosts of protocol 7 compute it. It covers the seed of the client hash: hosts with
-/// different seeds would disagree about slices.
-pub fn digest(definition: &Definition, secrets: &Secrets) -> DefinitionId {
-    let mut id = [0; 16];
-    let digest = blake3::keyed_hash(secrets.hash_key(), definition.to_yaml().as_bytes());
-    id.copy_from_slice(&digest.as_bytes()[..16]);
-    DefinitionId(id)
-}
-
-/// Returns the definition for the core.
-#[cfg(test)]
-pub fn cluster(definition: &Definition, secrets: &Secrets) -> Cluster {
-    named_cluster(definition, digest(definition, secrets))
-}
-
-/// Returns the definition for the core, with a known digest.
-pub fn named_cluster(definition: &Definition, id: DefinitionId) -> Cluster {
-    Cluster {
-        name: definition.cluster.clone(),
-        definition: id,
-        slices: definition.slices,
-        hosts: definition.hosts.iter().map(|h| (h.name.clone(), h.weight)).collect::<BTreeMap<_, _>>(),
-        services: services(definition).iter().map(|name| core_service(definition, name)).collect(),
-    }
-}
-
-/// Returns a service for the core.
-pub fn core_service(definition: &Definition, name: &str) -> Service {
-    let shared = Service::shared(name);
-    let Some(written) = definition.service(name) else { return shared };
-    let ill_serve = written.all_failed == AllFailed::Serve;
-    if let Some(leader) = &written.follows {
-        return Service { mode: Mode::Follows(leader.clone()), ill_serve, ..shared };
-    }
-    let mode = match written.mode {
-        onemac_definition::Mode::Shared => Mode::Shared,
-        onemac_definition::Mode::Single => Mode::Single { preempt: written.preempt },
-        onemac_definition::Mode::Off => Mode::Off,
-    };
-    let listed: Vec<(String, Option<u8>)> =
-        written.hosts.iter().map(|host| (host.name.clone(), host.weight)).collect();
-    // Without hosts of its own, a service prefers them in the definition's order.
-    let hosts = match mode {
-        Mode::Single { .. } if listed.is_empty() => {
-            definition.hosts.iter().map(|host| (host.name.clone(), None)).collect()
-        }
-        _ => listed,
-    };
-    Service { hosts, mode, ill_serve, ..shared }
-}
-
-/// Returns the behaviour of a part of the cluster that is cut off.
-pub fn partition(definition: &Definition) -> Partition {
-    match definition.partition {
-        onemac_definition::Partition::Serve => Partition::Serve,
-        onemac_definition::Partition::Majority => Partition::Majority,
-    }
-}
-
-/// Returns the definition's durations for the core.
-pub fn timing(definition: &Definition) -> Timing {
-    Timing { heartbeat: definition.timing.heartbeat, lease: definition.timing.lease }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use onemac_decisions::definitions::{Named, needs_restart};
 
-    #[test]
-    fn a_service_takes_traffic_of_those_that_had_its_ports_and_addresses() {
-        let parse = |services: &str| {
-            let text = format!(
-                "cluster: a\nsecret_file: s\nvips: [192.0.2.53, 192.0.2.54]\n\
-                 hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\nservices: [{services}]\n"
-            );
-            onemac_definition::parse("a.yaml", &text).unwrap()
-        };
-        let all = parse("{ name: dns, ports: [53] }");
-        let one = parse("{ name: dns, ports: [53], vips: [192.0.2.53] }");
-        let two = parse(
-            "{ name: dns, ports: [53], vips: [192.0.2.53] }, { name: ns, ports: [50-60], vips: [192.0.2.54] }",
-        );
-        let told = |before, after| {
-            let sources = sources(before, after);
-            let pairs =
-                sources.iter().flat_map(|(to, from)| from.iter().map(move |from| format!("{from} > {to}")));
-            pairs.collect::<Vec<_>>()
-        };
-        assert_eq!(told(&all, &one), ["dns > default"]);
-        assert_eq!(told(&one, &two), ["default > ns"]);
-        assert_eq!(told(&two, &all), ["ns > default", "ns > dns"]);
-        assert!(told(&two, &two).is_empty());
-    }
+    use super::*;
 
     #[test]
     fn a_host_is_known_with_its_domain_or_without() {
@@ -529,7 +288,7 @@ mod tests {
         let text = include_str!("../definition/tests/printed.yaml");
         let definition = onemac_definition::parse("printed.yaml", text).unwrap();
         let secrets = Secrets::parse(&"0123456789abcdef".repeat(4)).unwrap();
-        let digest = cluster(&definition, &secrets).definition.0;
+        let digest = Named::new(definition, secrets.hash_key()).whole.0;
         assert_eq!(format!("{:032x}", u128::from_be_bytes(digest)), "332115805c0cf7e5052056a2a1af96db");
     }
 

@@ -23,6 +23,13 @@ pub struct ConnectionLists<C> {
     room: usize,
 }
 
+/// Lists without a limit.
+impl<C> Default for ConnectionLists<C> {
+    fn default() -> Self {
+        ConnectionLists { asked: BTreeMap::new(), known: BTreeMap::new(), room: usize::MAX }
+    }
+}
+
 /// All connections of some slices that live on one host.
 #[derive(Clone, Debug)]
 pub struct List<C> {

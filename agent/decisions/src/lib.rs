@@ -1,11 +1,18 @@
-//! All that an agent decides, pure: time, bytes and answers come in; messages and actions go out.
+//! All that an agent decides, pure: time, bytes, commands and results come in; messages and actions go out.
 //!
-//! [`agent::Agent`] composes the core (`onemac-core`: who owns what) with the [`exchange`] of messages between hosts. A program
-//! and the simulator drive it in the same way: [`agent::Agent::handle`] and [`agent::Agent::receive`], then
-//! [`agent::Agent::poll`] until nothing is left to do, then sleep until the next deadline.
+//! [`agent::Agent`] composes the core (`onemac-core`: who owns what) with [`frames`] and the [`exchange`] of messages between hosts,
+//! an operator's [`commands`], the [`definitions`] and the [`health`] of services. The program and the simulator drive it in the same
+//! way: tell it what happened, [`agent::Agent::poll`] until nothing is left to do, then sleep until the next deadline.
 #![forbid(unsafe_code)]
 
 pub mod agent;
+pub mod commands;
+pub mod definitions;
 pub mod exchange;
+pub mod for_core;
+pub mod frames;
+pub mod health;
 pub mod message;
+pub mod operator;
 pub mod reach;
+pub mod refusal;

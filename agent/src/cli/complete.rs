@@ -8,8 +8,9 @@ use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use clap_complete::env::{CompleteEnv, Shells};
 
 use super::{DEFAULT_DEFINITION, examples};
-use crate::command::whole_status;
-use crate::control::DEFAULT_RUN_DIR;
+use crate::control::{DEFAULT_RUN_DIR, client};
+use crate::messages::Status;
+use crate::runtime::runtime;
 use crate::setup::read_definition;
 
 /// The variable by which the shell's script asks.
@@ -51,7 +52,8 @@ fn names() -> (Vec<CompletionCandidate>, Vec<CompletionCandidate>) {
     let is_definition = |word: &&PathBuf| word.extension().is_some_and(|end| end == "yaml") && word.is_file();
     let run_dir = words.iter().skip_while(|word| word.as_os_str() != "--run-dir").nth(1);
     let of_agent = || {
-        let status = whole_status(run_dir.map_or(Path::new(DEFAULT_RUN_DIR), PathBuf::as_path)).ok()?;
+        let run_dir = run_dir.map_or(Path::new(DEFAULT_RUN_DIR), PathBuf::as_path);
+        let status: Status = runtime().ok()?.block_on(client::ask(run_dir, "/status")).ok()?;
         let hosts = status.hosts.into_iter().map(|host| host.name).collect();
         Some((hosts, status.services.into_iter().map(|service| service.name).collect()))
     };

@@ -5,10 +5,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::progress::Progress;
-use super::run;
 use crate::control::client;
 use crate::failure::{Failure, Result};
 use crate::messages::{AdminCommand, CommandRequest, Done, Moving, Status, slices};
+use crate::runtime::runtime;
 
 /// Interval at which the agent is asked again.
 const POLL: Duration = Duration::from_millis(500);
@@ -106,12 +106,12 @@ pub(super) fn post(run_dir: &Path, what: &str, body: &impl serde::Serialize) -> 
 
 /// Sends a command to the agent; returns its answer.
 pub fn send(run_dir: &Path, what: &str, body: &impl serde::Serialize) -> Result<String> {
-    let done: Done = run::runtime()?.block_on(client::tell(run_dir, what, body))?;
+    let done: Done = runtime()?.block_on(client::tell(run_dir, what, body))?;
     Ok(done.said)
 }
 
 fn status(run_dir: &Path) -> Result<Status> {
-    run::runtime()?.block_on(client::ask(run_dir, "/status"))
+    runtime()?.block_on(client::ask(run_dir, "/status"))
 }
 
 /// Waits until a host accepts nothing of a service and no connection of it is left there.

@@ -3,8 +3,11 @@
 use std::fs;
 use std::path::Path;
 
+use onemac_decisions::definitions::describe;
+
 use super::admin;
 use super::inspect::ask;
+use crate::daemon::run_files;
 use crate::failure::{Failure, Result};
 use crate::messages::{AdminCommand, CommandRequest, Status};
 use crate::setup;
@@ -30,13 +33,18 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
             status.protocol.waits_for.join(", ")
         )));
     }
+    for line in run_files::in_force(run_dir).iter().flat_map(|before| describe(before, &definition)) {
+        println!("{line}");
+    }
     let tell = |host: &str, command: AdminCommand| -> Result<()> {
         let said = admin::send(run_dir, "/order", &CommandRequest { host: Some(host.into()), command })?;
         println!("{host}: {said}");
         Ok(())
     };
     let others = status.hosts.iter().filter(|host| host.alive && host.name != status.host);
-    let hosts: Vec<&str> = others.map(|host| host.name.as_str()).chain([status.host.as_str()]).collect();
+    // Hosts that were taken out and still run get it too: it comes into force when every living host has it.
+    let others = others.map(|host| &host.name).chain(&status.leaving);
+    let hosts: Vec<&str> = others.chain([&status.host]).map(String::as_str).collect();
     for (at, host) in hosts.iter().enumerate() {
         let Err(why) = tell(host, AdminCommand::Apply { definition: text.clone(), force }) else { continue };
         for taken in &hosts[..at] {
@@ -49,7 +57,10 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     let away = definition.hosts.iter().map(|host| host.name.as_str()).filter(|host| !hosts.contains(host));
     let away: Vec<&str> = away.collect();
     if !away.is_empty() {
-        println!("{}: not there; run this again when they are, or copy the file", away.join(", "));
+        println!(
+            "{}: not there; a host that returns with the former file gets this one; a new host needs a copy",
+            away.join(", ")
+        );
     }
     admin::wait_in_force(run_dir)
 }

@@ -6,11 +6,12 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::progress::Progress;
-use super::{admin, backend_table, inspect, print_json};
+use super::{admin, backend_table, inspect};
 use crate::cli::{Backend, OfService};
 use crate::director::command::BackendCommand;
 use crate::failure::Result;
 use crate::messages::{self, BackendRequest, Service, Status};
+use crate::output::print_json;
 
 pub fn execute(what: Backend) -> Result<()> {
     let (server, command, of) = match what {

@@ -4,12 +4,13 @@ use std::path::Path;
 
 use serde_json::{Map, Value};
 
-use super::{print_json, run};
 use crate::doctor::{self, Finding, Report};
 use crate::failure::{Failure, Result};
+use crate::output::print_json;
+use crate::runtime::runtime;
 
 pub fn doctor(file: Option<&Path>, host: Option<&str>, run_dir: &Path, json: bool) -> Result<()> {
-    let examination = run::runtime()?.block_on(async {
+    let examination = runtime()?.block_on(async {
         match file {
             Some(file) => doctor::before_start(file, host).await,
             None => doctor::running(run_dir).await,

@@ -4,17 +4,17 @@ use std::io::{ErrorKind, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::run;
 use crate::control::client;
 use crate::events::{Event, Level};
 use crate::failure::{Failure, Result};
+use crate::runtime::runtime;
 
 /// Time for which a follower waits for an agent that is started anew.
 const RESTART: Duration = Duration::from_secs(15);
 
 /// Prints past events; with `follow`, also new ones.
 pub fn events(run_dir: &Path, follow: bool, json: bool) -> Result<()> {
-    let runtime = run::runtime()?;
+    let runtime = runtime()?;
     let mut heard = Instant::now();
     let (mut after, mut answered) = (0, false);
     loop {

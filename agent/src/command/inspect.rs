@@ -4,18 +4,20 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
+use onemac_decisions::for_core;
 use serde::de::DeserializeOwned;
 
-use super::{print_json, run};
 use crate::control::client;
 use crate::failure::{Failure, Result};
 use crate::messages::{Owner, Status};
 use crate::names::natural;
+use crate::output::print_json;
+use crate::runtime::runtime;
 use crate::secret::Secrets;
-use crate::{plan, setup, traffic};
+use crate::{setup, traffic};
 
 pub fn ask<T: DeserializeOwned>(run_dir: &Path, question: &str) -> Result<T> {
-    run::runtime()?.block_on(client::ask(run_dir, question))
+    runtime()?.block_on(client::ask(run_dir, question))
 }
 
 /// Fails if the cluster has no service of that name.
@@ -82,7 +84,7 @@ pub fn owner_by_file(
     setup::needs_port(&definition, &service, port).map_err(Failure::usage)?;
     let affinity = setup::affinity(&definition, &service);
     let slice = affinity.slice_of(client, port, definition.slices, secrets.hash_seed());
-    let owner = plan::table(&definition, &service, &alive).owner(slice).map(String::from);
+    let owner = for_core::table(&definition, &service, &alive).owner(slice).map(String::from);
     print_owner(
         &Owner { client, service, slice, owner, claimed_by: None, not_serving: BTreeMap::new() },
         json,

@@ -19,9 +19,6 @@ mod status;
 mod top;
 mod verdict;
 
-pub(crate) use self::inspect::whole_status;
-pub use self::run::runtime;
-
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -34,6 +31,8 @@ use crate::cli::{Command, complete};
 use crate::daemon::{self, Lock};
 use crate::failure::{Failure, Result};
 use crate::messages::AdminCommand;
+use crate::output::print_json;
+use crate::runtime::runtime;
 use crate::secret::Secrets;
 use crate::warnings::Warnings;
 use crate::{kernel, metrics, plan, setup};
@@ -187,21 +186,20 @@ fn plan_of(file: &Path, host: Option<&str>, alive: Option<&[String]>) -> Result<
 /// Removes the rules and devices that the last host of a cluster left in its kernel when it was told to stop, unless an
 /// agent goes on by then. Its operator's decisions stay.
 fn clean_left(run_dir: &Path) -> Result<()> {
-    run::runtime()?.block_on(async {
+    runtime()?.block_on(async {
         let mut end = signal(SignalKind::terminate()).map_err(Failure::failed)?;
         tokio::select! {
             () = tokio::time::sleep(COMES_BACK) => {}
             // systemd ends the processes that a stopped unit has left.
             _ = end.recv() => {}
         }
-        Ok(())
+        Ok::<_, Failure>(())
     })?;
     let Ok(_lock) = Lock::take() else { return Ok(()) };
     let Ok(_run_dir_lock) = Lock::take_run_dir(run_dir) else { return Ok(()) };
-    run::runtime()?.block_on(kernel::clean(run_dir, &Warnings::default()))?;
+    runtime()?.block_on(kernel::clean(run_dir, &Warnings::default()))?;
     crate::director::ipvs::clean(run_dir)?;
-    daemon::remove_checkpoint(run_dir);
-    daemon::forget_in_force(run_dir);
+    daemon::run_files::remove(run_dir, false);
     Ok(())
 }
 
@@ -209,15 +207,13 @@ fn clean(run_dir: &Path) -> Result<()> {
     let _lock = Lock::take()?;
     let _run_dir_lock = run_dir.exists().then(|| Lock::take_run_dir(run_dir)).transpose()?;
     let warnings = Warnings::default();
-    let cleaned = run::runtime()?.block_on(kernel::clean(run_dir, &warnings))?;
+    let cleaned = runtime()?.block_on(kernel::clean(run_dir, &warnings))?;
     for warning in warnings.list() {
         eprintln!("onemac: {}; {}", warning.what, warning.advice);
     }
     let virtual_services = crate::director::ipvs::clean(run_dir)?;
     let _ = fs::remove_file(crate::control::socket_path(run_dir));
-    daemon::remove_checkpoint(run_dir);
-    daemon::forget_in_force(run_dir);
-    daemon::remove_decisions(run_dir);
+    daemon::run_files::remove(run_dir, true);
     crate::director::saved::remove(run_dir);
     let mut removed = Vec::new();
     if cleaned.device {
@@ -246,10 +242,5 @@ fn clean(run_dir: &Path) -> Result<()> {
         true => println!("nothing of onemac is left here"),
         false => println!("removed {}", removed.join(", ")),
     }
-    Ok(())
-}
-
-fn print_json(value: &impl serde::Serialize) -> Result<()> {
-    println!("{}", serde_json::to_string_pretty(value).map_err(Failure::failed)?);
     Ok(())
 }

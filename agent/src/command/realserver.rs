@@ -2,11 +2,11 @@
 
 use onemac_definition::Definition;
 
-use super::run::runtime;
 use crate::cli::{Realserver, ServiceOf};
 use crate::failure::Result;
 use crate::realserver::apply::{apply, clean, own_addresses};
 use crate::realserver::{example, plan};
+use crate::runtime::runtime;
 use crate::setup;
 
 /// Carries out a subcommand of `onemac realserver`.

@@ -18,6 +18,7 @@ use crate::failure::{Failure, Result};
 use crate::journal::{self, Entries, Journal};
 use crate::log::Log;
 use crate::priority;
+use crate::runtime::runtime;
 
 /// Time for which the last lines of the log may delay the end.
 const LAST_LINES: Duration = Duration::from_secs(1);
@@ -86,12 +87,4 @@ impl Drop for LastLines {
     fn drop(&mut self) {
         self.0.finish(LAST_LINES);
     }
-}
-
-/// One thread is enough for all that an agent has to say; the rules have their own.
-pub fn runtime() -> Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|e| Failure::failed(format_args!("cannot start the runtime: {e}")))
 }

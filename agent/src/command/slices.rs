@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::{inspect, print_json};
+use super::inspect;
 use crate::failure::Result;
 use crate::messages::{Slice, Slices};
+use crate::output::print_json;
 
 /// Slices in a row of the map.
 const ROW: usize = 64;

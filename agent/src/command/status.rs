@@ -8,10 +8,11 @@ use std::path::Path;
 use ratatui::termion;
 
 use super::inspect::{sorted_status, whole_status};
-use super::{admin, backend_table, print_json};
+use super::{admin, backend_table};
 use crate::failure::Result;
 use crate::messages::{Host, RETURNS, Status, Warning, slices};
 use crate::names::{NAMES, some};
+use crate::output::print_json;
 use crate::troubles::troubles;
 use crate::{doctor, setup};
 

@@ -1,10 +1,7 @@
 //! A definition from another host (`onemac apply`): the file is replaced, and the former one stays beside it.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-
-use onemac_definition::{CheckKind, Definition};
 
 use crate::files;
 
@@ -52,32 +49,6 @@ fn write(file: &Path, bytes: &[u8]) -> Result<(), String> {
     })
 }
 
-/// Refuses a definition that makes this host run commands which the one in force does not have. Otherwise an owner of the secret
-/// on one host could run anything on all.
-pub fn ensure_no_new_commands(ours: &Definition, theirs: &Definition) -> Result<(), String> {
-    let known = commands(ours);
-    match commands(theirs).into_iter().find(|command| !known.contains(command)) {
-        None => Ok(()),
-        Some(command) => Err(format!(
-            "the definition has a new command, `{}`, and hosts take none from each other: copy the file to this host and run `onemac \
-             reload` here",
-            command.join(" ")
-        )),
-    }
-}
-
-fn commands(definition: &Definition) -> BTreeSet<&[String]> {
-    let checks = definition.services.iter().flat_map(|service| {
-        let of_servers = service.backends.as_ref().and_then(|backends| backends.check.as_ref());
-        service.check.iter().chain(of_servers)
-    });
-    let commands = checks.filter_map(|check| match &check.kind {
-        CheckKind::Exec { command, .. } => Some(command.as_slice()),
-        _ => None,
-    });
-    commands.chain([definition.on_event.as_slice()]).filter(|command| !command.is_empty()).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -98,28 +69,5 @@ mod tests {
         take_back(&file, "two").unwrap();
         assert_eq!(texts(), ["one", "one"]);
         fs::remove_dir_all(&dir).unwrap();
-    }
-
-    #[test]
-    fn a_host_takes_no_new_command_from_another_one() {
-        let parse = |more: &str| {
-            let text = format!(
-                "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\n\
-                 hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\n{more}"
-            );
-            onemac_definition::parse("a.yaml", &text).unwrap()
-        };
-        let (none, page) = (parse(""), parse("on_event: [/usr/bin/page, me]\n"));
-        let check =
-            parse("services: [{ name: vpn, ports: [9], check: { type: exec, command: [/bin/true] } }]\n");
-        for (ours, theirs, taken) in [
-            (&none, &none, true),
-            (&page, &none, true),
-            (&page, &page, true),
-            (&none, &page, false),
-            (&page, &check, false),
-        ] {
-            assert_eq!(ensure_no_new_commands(ours, theirs).is_ok(), taken);
-        }
     }
 }

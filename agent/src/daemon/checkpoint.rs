@@ -13,8 +13,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock;
 use crate::files;
+use crate::kernel::sysctl::whereabouts;
 use crate::messages::VERSION;
 use crate::warnings::Warnings;
+
+/// Name of the file.
+pub const FILE: &str = "life.json";
 
 /// Version of the file's format. A file with another one, or an unreadable one, is ignored.
 const FORM: u32 = 1;
@@ -57,7 +61,7 @@ pub struct CheckpointFile {
 impl CheckpointFile {
     /// Writes nothing yet; the last agent's checkpoint stays.
     pub fn new(run_dir: &Path, host: &str, definition: DefinitionId, warnings: Warnings) -> Self {
-        let (boot, host) = (boot(), host.into());
+        let (boot, host) = (whereabouts().0, host.into());
         let content = FileContent { form: FORM, boot, host, definition, speaks: VERSION, core: None };
         CheckpointFile { path: path(run_dir), content, warnings, unwritten: false, slow: None }
     }
@@ -160,16 +164,7 @@ pub fn definition(run_dir: &Path) -> Option<DefinitionId> {
 }
 
 fn path(run_dir: &Path) -> PathBuf {
-    run_dir.join("life.json")
-}
-
-/// Removes the checkpoint, when the kernel has no state of the agent any more.
-pub fn remove(run_dir: &Path) {
-    let _ = fs::remove_file(path(run_dir));
-}
-
-fn boot() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+    run_dir.join(FILE)
 }
 
 #[cfg(test)]

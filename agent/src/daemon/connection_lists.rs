@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::sync::Once;
 
 use onemac_core::connection_lists::{ConnectionLists, Kept, List};
-use onemac_core::node::{Input, Node};
+use onemac_core::node::{ConntrackScan, Input, Node};
 use onemac_core::report::{Claims, Stamp};
-use onemac_core::time::Time;
 use onemac_core::view::DefinitionId;
 use onemac_rules::ELSEWHERE_MAX;
 
-use super::conntrack_scan::Clients;
+use super::conntrack_scan::{Clients, ConntrackScanner};
+use super::context::Context;
 use crate::gossip::peer_message::{ConnectionList, PeerMessage};
 
 /// Limit of clients in one message, at most 20 bytes each, unless a single slice has more: small enough for a few fragments.
@@ -20,48 +20,67 @@ const CLIENTS: usize = 500;
 /// not answer connections that it does not know.
 const CLIENTS_MAX: usize = 3000;
 
-/// Lists of clients with their TCP ports.
-pub type Lists = ConnectionLists<(IpAddr, u16)>;
-
-/// Answers all requests from a scan that began at `scanned` and used the services of this definition. Returns the messages, each
-/// with its receiver.
-pub fn answer(
-    lists: &mut Lists,
-    node: &Node,
-    scanned: Time,
-    definition: DefinitionId,
-    clients: &Clients,
-) -> Vec<(String, PeerMessage)> {
-    if definition != node.definition() {
-        return Vec::new();
-    }
-    let answer = |(host, round, slices): (String, Stamp, Claims)| {
-        messages(round, &slices, clients).into_iter().map(move |message| (host.clone(), message))
-    };
-    lists.answer(node, scanned).into_iter().flat_map(answer).collect()
+/// This host's connections, and the lists of other hosts' ones.
+pub struct Connections {
+    pub scanner: ConntrackScanner,
+    /// Lists of clients with their TCP ports.
+    pub lists: ConnectionLists<(IpAddr, u16)>,
 }
 
-/// Reads another host's list of connections. Returns an input for the core if the list is useful and was kept.
-pub fn listed(
-    lists: &mut Lists,
-    node: &Node,
-    from: String,
-    listing: ConnectionList,
-    slice_of: impl Fn(&str, IpAddr, u16) -> u32,
-) -> Option<Input> {
-    match lists.listed(node, from, by_slice(listing, slice_of)) {
-        Kept::Kept(input) => Some(input),
-        Kept::Late => None,
-        Kept::Full => {
-            static WARNED: Once = Once::new();
-            WARNED.call_once(|| {
-                tracing::warn!(
-                    "other hosts have more than {ELSEWHERE_MAX} connections of slices that this host has taken over \
-                     from a dead one: it cannot reset every connection that died there, so some clients wait for a \
-                     timeout"
-                );
-            });
-            None
+impl Connections {
+    pub fn new() -> Self {
+        Connections { scanner: ConntrackScanner::new(), lists: ConnectionLists::new(ELSEWHERE_MAX) }
+    }
+
+    pub fn scan(&mut self, context: &Context, node: &Node) {
+        self.scanner.start(context, node.definition(), self.lists.wanted());
+    }
+
+    /// Answers all requests from a scan, if it has the clients by the services of the definition in force. Returns the scan, and the
+    /// messages with their receivers.
+    pub fn scanned(
+        &mut self,
+        node: &Node,
+        (scan, clients): (ConntrackScan, Option<(DefinitionId, Clients)>),
+    ) -> (ConntrackScan, Vec<(String, PeerMessage)>) {
+        let mut answers = Vec::new();
+        match clients {
+            Some((definition, clients)) if definition == node.definition() => {
+                for (host, round, slices) in self.lists.answer(node, scan.at) {
+                    answers.extend(
+                        messages(round, &slices, &clients).into_iter().map(|list| (host.clone(), list)),
+                    );
+                }
+            }
+            // The request came while that scan was under way.
+            None if self.lists.wanted() => self.scanner.hurry(),
+            _ => {}
+        }
+        (scan, answers)
+    }
+
+    /// Reads another host's list of connections. Returns an input for the core if the list is useful and was kept.
+    pub fn listed(
+        &mut self,
+        context: &Context,
+        node: &Node,
+        from: String,
+        listing: ConnectionList,
+    ) -> Option<Input> {
+        let list = by_slice(listing, |service, client, port| context.slice_of(service, client, Some(port)));
+        match self.lists.listed(node, from, list) {
+            Kept::Kept(input) => Some(input),
+            Kept::Late => None,
+            Kept::Full => {
+                static WARNED: Once = Once::new();
+                WARNED.call_once(|| {
+                    tracing::warn!(
+                        "other hosts have more than {ELSEWHERE_MAX} connections of slices that this host has taken over from a dead \
+                         one: it cannot reset every connection that died there, so some clients wait for a timeout"
+                    );
+                });
+                None
+            }
         }
     }
 }

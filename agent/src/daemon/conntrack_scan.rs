@@ -100,13 +100,13 @@ impl ConntrackScanner {
     }
 
     /// Scans in another thread: listing many connections takes a while.
-    pub fn start(&mut self, context: &Context, with_clients: bool) {
+    pub fn start(&mut self, context: &Context, id: DefinitionId, with_clients: bool) {
         self.running = true;
         self.due = None;
         let scan = Scan {
             definition: context.definition.clone(),
             seed: context.secrets.hash_seed(),
-            id: context.cluster().definition,
+            id,
             with_clients,
         };
         let _ = self.scans.send(scan);

@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use onemac_core::view::{Cluster, DefinitionId};
 use onemac_definition::{Definition, Host};
 
 use crate::log::Log;
@@ -12,11 +11,9 @@ use crate::secret::Secrets;
 use crate::setup;
 use crate::warnings::Warnings;
 
-/// The definition, this host's entry in it, and the agent's surroundings.
+/// The definition for which the kernel is set up, this host's entry in it, and the agent's surroundings.
 pub struct Context {
     pub definition: Definition,
-    /// Name of the definition among the hosts.
-    pub name: DefinitionId,
     pub host: Host,
     pub secrets: Secrets,
     /// Number of this run of the program; grows with every start.
@@ -30,11 +27,6 @@ pub struct Context {
 }
 
 impl Context {
-    /// Returns the definition for the core.
-    pub fn cluster(&self) -> Cluster {
-        setup::named_cluster(&self.definition, self.name)
-    }
-
     /// Returns the slice of a client in a service; `port` is the client's.
     pub fn slice_of(&self, service: &str, client: IpAddr, port: Option<u16>) -> u32 {
         let affinity = setup::affinity(&self.definition, service);
@@ -48,26 +40,5 @@ impl Context {
 
     pub fn secret_path(&self) -> PathBuf {
         setup::secret_path(&self.file, &self.definition)
-    }
-
-    /// Fails with a sentence if the definition in force no longer has this host.
-    pub fn ensure_member(&self) -> Result<(), String> {
-        let me = &self.host.name;
-        match self.definition.host(me) {
-            Some(_) => Ok(()),
-            None => Err(format!(
-                "{me} was taken out of the definition: its agent ends by itself when its connections have ended; to keep {me}, put \
-                 it back into the file, run `onemac reload` on every host, then `onemac resume` here"
-            )),
-        }
-    }
-
-    /// Fails with a sentence that lists the services if `service` is none of them.
-    pub fn check_service(&self, service: &str) -> Result<(), String> {
-        let known = setup::services(&self.definition);
-        match known.iter().any(|name| name == service) {
-            true => Ok(()),
-            false => Err(format!("no service `{service}`; the services are {}", known.join(", "))),
-        }
     }
 }

@@ -5,21 +5,21 @@ use std::collections::BTreeSet;
 use onemac_core::node::{Partition, Status};
 use onemac_core::report::HostState;
 use onemac_core::view::Cluster;
+use onemac_decisions::definitions::Definitions;
 
-use super::context::Context;
 use crate::messages::Problem;
-use crate::setup;
 
 /// Warns if no host would serve after this one has left, with advice. None if another host would serve, or none does now.
-pub fn cost_of_leaving(context: &Context, status: &Status) -> Option<Problem> {
-    let me = &context.host.name;
+pub fn cost_of_leaving(definitions: &Definitions, status: &Status) -> Option<Problem> {
+    let me = &definitions.me.name;
     if !status.state.serves() {
         return None;
     }
     let stays = |state| !matches!(state, HostState::Leaving | HostState::Left);
     let stay = status.hosts.iter().filter(|h| h.name != *me && h.alive && stays(h.report.state));
     let stay = stay.map(|h| h.name.clone()).collect();
-    cost(setup::partition(&context.definition), &context.cluster(), me, &stay)
+    let start = definitions.start();
+    cost(start.partition, &start.cluster, me, &stay)
 }
 
 /// Warns in the same way, if the hosts of `stay` are alive and stay.

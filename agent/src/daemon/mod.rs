@@ -1,30 +1,26 @@
-//! The daemon: one loop that waits, feeds the core, and carries out its decisions.
+//! The daemon: one loop that waits, feeds the agent, and carries out its decisions.
 
 mod announcements;
 mod applied;
 mod checkpoint;
-mod commands;
+mod checks;
 mod connection_lists;
 mod conntrack_scan;
 mod context;
-mod decisions;
-mod definitions;
 mod driver;
 mod event_counts;
 pub mod event_log;
-mod health;
+mod housekeeping;
 mod incarnation;
 mod leaving;
 mod lock;
 pub mod memory;
-mod naming;
 mod probes;
 mod protocol;
 mod real_servers;
 mod restart;
-mod returning;
+pub mod run_files;
 mod secrets;
-mod sections;
 mod signals;
 mod slice_states;
 mod status;
@@ -39,25 +35,25 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use onemac_core::node::{Checkpoint, Input};
+use onemac_core::node::{Checkpoint, Input, Start};
 use onemac_core::report::HostState;
 use onemac_decisions::agent::Agent;
-use onemac_decisions::exchange::Exchange;
+use onemac_decisions::definitions::{Definitions, Named};
+use onemac_decisions::frames::Frames;
 use onemac_rules::Wanted;
 use tokio::sync::mpsc;
 
 use self::checkpoint::CheckpointFile;
-pub use self::checkpoint::remove as remove_checkpoint;
+use self::checks::Checks;
+use self::connection_lists::Connections;
 use self::context::Context;
-use self::decisions::Decisions;
-pub use self::decisions::remove as remove_decisions;
-use self::definitions::Definitions;
-pub use self::definitions::forget_in_force;
-use self::driver::{Driver, Ended, Inputs};
+use self::driver::{Driver, Ended, Inputs, Requests};
+use self::housekeeping::Housekeeping;
 pub use self::lock::Lock;
-use self::naming::Naming;
+use self::probes::Probes;
 use self::real_servers::RealServers;
 pub use self::restart::close_inherited;
+use self::run_files::RunFiles;
 use self::signals::Signals;
 use self::transports::Transports;
 use crate::clock::{self, Alarm};
@@ -103,7 +99,7 @@ pub async fn run(
     log: Log,
 ) -> Result<()> {
     let read = setup::load_definition(file);
-    let killed = definitions::of_killed_agent(run_dir, host, &read);
+    let killed = run_files::of_killed_agent(run_dir, host, &read);
     let unread = killed.is_some();
     let definition = killed.map_or(read, Ok)?;
     let host = setup::pick_host(&definition, host)?.clone();
@@ -117,26 +113,28 @@ pub async fn run(
     let events = Events::open(run_dir, &definition.cluster, &host.name);
     let warnings = Warnings::new(events.clone());
     memory::lock(&warnings);
-    let naming = Naming::continued(checkpoint::definition(run_dir), &definition, &secrets);
+    let (key, file) = (*secrets.hash_key(), absolute(file));
+    let named = Named::new(definition.clone(), &key);
+    let definitions =
+        Definitions::new(named, key, host.clone(), file.display().to_string(), run_files::kept(run_dir));
     let context = Context {
-        name: naming.name(&definition, &secrets),
         definition,
         host,
         secrets,
         run: incarnation::next(run_dir)?,
-        file: absolute(file),
+        file,
         run_dir: run_dir.into(),
         program: std::env::current_exe().map_err(Failure::failed)?,
         warnings: warnings.clone(),
         log,
     };
-    let definitions = Definitions::load(&context, naming);
+    let name = definitions.start().cluster.definition;
     let (socket, incoming) = open_socket(&context, &definitions).await?;
     let questions = server::open(&socket_path(run_dir), events)?;
     let endpoints =
         Endpoints { socket, incoming, definitions, unread, questions, signals: Signals::open()?, recorder };
 
-    let mut file = CheckpointFile::new(run_dir, &context.host.name, context.name, warnings.clone());
+    let mut file = CheckpointFile::new(run_dir, &context.host.name, name, warnings.clone());
     let last = file.take_over();
     let neighbours = match neighbours::survey(&context.definition, &context.host.interface).await {
         // The last agent has served nevertheless, and connections live here.
@@ -188,8 +186,7 @@ pub async fn run(
     };
     let result = result.and(table.end());
     let _ = fs::remove_file(socket_path(run_dir));
-    remove_checkpoint(run_dir);
-    forget_in_force(run_dir);
+    run_files::remove(run_dir, false);
     result
 }
 
@@ -219,9 +216,9 @@ async fn serve(
     commits: mpsc::UnboundedReceiver<Committed>,
     checkpoint: Option<Box<Checkpoint>>,
     (file, real_servers): (CheckpointFile, RealServers),
-    mut endpoints: Endpoints,
+    endpoints: Endpoints,
 ) -> Result<Ended> {
-    definitions::keep_in_force(&context.run_dir, &context.definition);
+    let Endpoints { socket, incoming, definitions, unread, questions, signals, mut recorder } = endpoints;
     let Context { definition, host, .. } = &context;
     let (gossip_in, gossip_queue) = mpsc::channel(256);
     let (bodies, spread_bodies) = mpsc::unbounded_channel();
@@ -231,49 +228,45 @@ async fn serve(
         address: host.gossip,
         incarnation: context.run,
     };
-    let seeds: Vec<SocketAddr> = endpoints.socket.peers().into_keys().collect();
-    let interval = definition.timing.heartbeat;
-    let socket = Arc::clone(&endpoints.socket);
-    let anti_entropy = AntiEntropy::start(me, &seeds, socket, gossip_queue, bodies).await;
+    let seeds: Vec<SocketAddr> = definitions.peers().into_keys().collect();
+    let anti_entropy = AntiEntropy::start(me, &seeds, Arc::clone(&socket), gossip_queue, bodies).await;
     let anti_entropy =
         anti_entropy.map_err(|e| Failure::failed(format_args!("cannot start gossip: {e:#}")))?;
     let known = kernel.path_state().await;
     let PathState { up, index, mac, .. } = known;
-    let beacon = Beacon::open(index, mac, &definition.cluster, &context.secrets.keys()).map_err(|e| {
+    let beacon = Beacon::open(index).map_err(|e| {
         Failure::failed(format_args!("cannot open the second path for reports on {}: {e}", host.interface))
     })?;
 
     conntrack::tell(&setup::follow(definition).services.into_iter().collect::<Vec<_>>());
     conntrack::watch(context.warnings.clone());
 
-    let header = RunHeader {
-        start: onemac_core::node::Start {
-            host: host.name.clone(),
-            mac,
-            cluster: context.cluster(),
-            timing: setup::timing(definition),
-            partition: setup::partition(definition),
-            follow: setup::follow(definition),
-            incarnation: context.run,
-            leftover: slice_states::for_core(&leftover.services),
-            lease_until: leftover.lease_until,
-            checkpoint,
-        },
-        at: clock::now(),
+    let start = Start {
+        mac,
+        incarnation: context.run,
+        leftover: slice_states::for_core(&leftover.services),
+        lease_until: leftover.lease_until,
+        checkpoint,
+        ..definitions.start()
     };
-    let node = header.node();
-    // If this agent continues the last one's incarnation, it knows the unhealthy services.
-    let ill = (node.state() != HostState::Joining).then(|| node.as_member().ill);
-    let decisions = Decisions::load(&context.run_dir, context.warnings.clone());
-    let decided = if ill.is_none() { decisions.inputs(&context) } else { Vec::new() };
+    let header = RunHeader { start, at: clock::now() };
+    let frames = Frames::new(&definition.cluster, &context.secrets.frame_keys(), mac);
+    let mut agent = Agent::new(clock::now(), header.node(), definitions, frames, random::bytes()?);
     // This cannot fail: the queue is empty.
-    let _ = endpoints.recorder.note(Entry::Header(Box::new(header)));
-    let Endpoints { socket, incoming, definitions, unread, questions, signals, recorder } = endpoints;
+    let _ = recorder.note(Entry::Header(Box::new(header)));
+    agent.record(recorder.is_on());
+    let continued = agent.state() != HostState::Joining;
+    let mut probes = Probes::new(clock::now(), &context);
+    if let Some(mac) = kernel.held_by {
+        probes.answered_by(clock::now(), mac);
+        agent.handle(clock::now(), Input::Answered { by: Some(mac) });
+    }
+    agent.begin(clock::now(), leftover.lease_until, run_files::decided(&context.run_dir));
+
     let path = kernel.guard(known.clone());
-    let (frame_watch, frames) = frame_watch::open(path.clone(), interval, &context.warnings)?;
+    let (frame_watch, frames) =
+        frame_watch::open(path.clone(), definition.timing.heartbeat, &context.warnings)?;
     let (reach, answers) = reach::open(path.clone(), &setup::timing(definition))?;
-    let mut exchange = Exchange::new(&context.host.name, random::bytes()?, interval, clock::now());
-    exchange.set_hosts(socket.peers().into_values(), interval);
     let alarm = Alarm::new().map_err(|e| Failure::failed(format_args!("cannot make a timer: {e}")))?;
     let inputs = Inputs {
         alarm,
@@ -287,33 +280,40 @@ async fn serve(
         questions,
         signals,
     };
-    let transports = Transports::new(socket, anti_entropy, beacon, context.warnings.clone());
-    let mut agent = Agent::new(node, exchange, sections::digests(&context.definition, &context.secrets));
-    agent.record(recorder.is_on());
-    let mut driver = Driver::new(
+    let mut driver = Driver {
         agent,
-        context,
         kernel,
-        transports,
-        (frame_watch, reach, known),
-        (file, real_servers, decisions, definitions),
-        recorder,
-    );
-    driver.lease_until = leftover.lease_until.filter(|_| ill.is_some());
-    driver.wait_for_holder();
+        path: known,
+        transports: Transports::new(
+            socket,
+            anti_entropy,
+            beacon,
+            frame_watch,
+            reach,
+            context.warnings.clone(),
+        ),
+        probes,
+        checks: Checks::default(),
+        real_servers,
+        connections: Connections::new(),
+        files: RunFiles { checkpoint: file, recorder },
+        requests: Requests::new(),
+        house: Housekeeping::new(clock::now(), &context),
+        context,
+    };
     driver.find_gossip();
-    driver.check_health(ill.as_ref())?;
-    driver.start_observers(driver.events().before_own());
-    driver.begin_with(decided);
+    driver.follow_services(continued)?;
+    // The definition may have revoked some of the operator's decisions, and a continuing agent may know more.
+    driver.keep();
     if unread {
         tracing::warn!(
             "the definition has changed since the last agent was killed: this agent goes on by the one that was in force, and reads \
              the new one as `onemac reload` does"
         );
-        driver.read_file_again().await;
+        driver.read_file_again();
     }
     if !up {
-        driver.feed(Input::Link { up }).await;
+        driver.handle(Input::Link { up });
     }
     driver.drive(inputs).await
 }
@@ -329,8 +329,7 @@ async fn open_socket(
     definitions: &Definitions,
 ) -> Result<(Arc<GossipSocket>, mpsc::Receiver<Incoming>)> {
     let me = &context.host;
-    let mut peers = definitions::peers(&context.definition, &me.name);
-    peers.extend(definitions.leaving().clone());
+    let peers = definitions.peers().into_iter().collect();
     let socket = GossipSocket::open(me.gossip, context.secrets.keys(), context.run, peers).await;
     let socket = socket.map_err(|e| {
         let advice = match e.kind() {

@@ -1,12 +1,12 @@
 //! The real servers of director mode, as the loop sees them: reports of the thread that manages them, and operators' changes,
 //! which every host passes to the others.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use onemac_core::node::Input;
 use onemac_core::time::Time;
+use onemac_decisions::for_core::check_service;
 use onemac_definition::{Method, ServerAddress};
 use onemac_rules::Forward;
 use tokio::sync::mpsc::{Receiver, UnboundedSender};
@@ -27,7 +27,7 @@ use crate::events::Events;
 use crate::failure::{Failure, Result};
 use crate::gossip::peer_message::PeerMessage;
 use crate::kernel::Kernel;
-use crate::messages::{BackendRequest, UNTRIED};
+use crate::messages::BackendRequest;
 
 /// Interval of sending all changes to one of the other hosts, each in turn, so that a host that has missed one gets it.
 const TELL: Duration = Duration::from_secs(1);
@@ -42,8 +42,6 @@ pub struct RealServers {
     worker: Option<(UnboundedSender<Instruction>, Receiver<News>)>,
     /// Last reported servers, by service.
     told: BTreeMap<String, Servers>,
-    /// Reason why this host cannot forward a service; `None` if it can.
-    ill: BTreeMap<String, Option<String>>,
     due: Time,
     /// Number of hosts that got all changes so far.
     turn: usize,
@@ -64,7 +62,6 @@ impl RealServers {
             saved: Some((saved, forwarded)),
             worker: None,
             told: BTreeMap::new(),
-            ill: BTreeMap::new(),
             due: clock::now(),
             turn: 0,
             to_tell: Vec::new(),
@@ -73,41 +70,27 @@ impl RealServers {
         }
     }
 
-    /// Manages the servers of the definition in force. `ill` has the services that were unhealthy for the agent that this one
-    /// continues. Returns inputs for the core.
+    /// Manages the servers of the definition in force. `continued` if this agent has just continued the last one's incarnation.
     pub fn follow(
         &mut self,
         context: &Context,
         kernel: &Kernel,
         device: &str,
-        ill: Option<&BTreeSet<String>>,
-    ) -> Result<Vec<Input>> {
+        continued: bool,
+    ) -> Result<()> {
         let definition = &context.definition;
-        let services: Vec<_> = definition.services.iter().filter(|s| s.backends.is_some()).collect();
-        let mut inputs = Vec::new();
-        let before = std::mem::take(&mut self.ill);
-        for name in before.keys().filter(|name| !services.iter().any(|service| service.name == **name)) {
-            inputs.push(Input::Health { service: name.clone(), ill: None });
-            self.told.remove(name);
-        }
-        for service in &services {
-            let known = before.get(&service.name).cloned();
-            let untried = ill.is_none_or(|ill| ill.contains(&service.name)).then(|| UNTRIED.to_owned());
-            if known.is_none() && untried.is_some() {
-                inputs.push(Input::Health { service: service.name.clone(), ill: untried.clone() });
-            }
-            self.ill.insert(service.name.clone(), known.unwrap_or(untried));
-        }
+        let is_forwarded = |service: &onemac_definition::Service| service.backends.is_some();
+        self.told.retain(|name, _| definition.service(name).is_some_and(is_forwarded));
         if self.changes.end_contradicted(&context.host.name, &definition.services) {
             tracing::info!("the definition ends changes of real servers that it contradicts");
             self.instruct(Instruction::Changes(self.changes.clone()));
         }
-        if services.is_empty() && self.worker.is_none() {
-            return Ok(inputs);
+        if !definition.services.iter().any(is_forwarded) && self.worker.is_none() {
+            return Ok(());
         }
         if let Some((mut saved, forwarded)) = self.saved.take() {
             saved.changes = self.changes.clone();
-            saved.continued = ill.is_some();
+            saved.continued = continued;
             let tell = Box::new(kernel.netfilter.forwarder());
             self.worker =
                 Some(worker::start(self.run_dir.clone(), saved, forwarded, tell, self.table.clone())?);
@@ -120,7 +103,7 @@ impl RealServers {
         let hosts = Hosts::new(&definition, &context.host);
         let (device, seed) = (device.to_owned(), context.secrets.hash_seed());
         self.instruct(Instruction::Follow { definition, hosts, base, device, seed });
-        Ok(inputs)
+        Ok(())
     }
 
     fn instruct(&self, instruction: Instruction) {
@@ -137,8 +120,8 @@ impl RealServers {
         }
     }
 
-    /// Takes a report of the thread. Returns inputs for the core.
-    pub fn take(&mut self, news: Option<News>, events: &Events) -> Result<Vec<Input>> {
+    /// Takes a report of the thread. Returns the services, each with the reason why this host cannot forward it, if there is one.
+    pub fn take(&mut self, news: Option<News>, events: &Events) -> Result<Vec<(String, Option<String>)>> {
         let news = news.ok_or_else(|| {
             Failure::failed("the thread that looks after real servers has ended unexpectedly")
         })?;
@@ -149,16 +132,7 @@ impl RealServers {
             self.shared = clock::now();
             self.to_tell.extend(shares::own(&self.told).into_iter().map(PeerMessage::Shares));
         }
-        let mut inputs = Vec::new();
-        for (service, ill) in news.ill {
-            // The report may be about a former definition.
-            let Some(before) = self.ill.get_mut(&service) else { continue };
-            if *before != ill {
-                inputs.push(Input::Health { service, ill: ill.clone() });
-            }
-            *before = ill;
-        }
-        Ok(inputs)
+        Ok(news.ill.into_iter().collect())
     }
 
     /// Returns the servers of a service, as this host sees them.
@@ -183,11 +157,6 @@ impl RealServers {
         self.others.heard(clock::now(), from, shares);
     }
 
-    /// Returns the reason why this host cannot forward a service.
-    pub fn why_ill(&self, service: &str) -> Option<String> {
-        self.ill.get(service).cloned().flatten()
-    }
-
     /// Carries out an operator's command on this host, and sends it to the others at once.
     pub fn change(&mut self, context: &Context, request: BackendRequest) -> Result<String> {
         let with_backends: Vec<_> =
@@ -195,7 +164,7 @@ impl RealServers {
         let names = || with_backends.iter().map(|s| s.name.as_str()).collect::<Vec<_>>().join(", ");
         let service = match (&request.service, &with_backends[..]) {
             (Some(name), _) => {
-                context.check_service(name).map_err(Failure::usage)?;
+                check_service(&context.definition, name).map_err(Failure::usage)?;
                 context.definition.service(name)
             }
             (None, [one]) => Some(*one),

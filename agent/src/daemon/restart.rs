@@ -30,6 +30,8 @@ pub type Checked = (Result<()>, Answer);
 pub struct Restart {
     /// Time until which the restart waits for moves, and the channel to the operator.
     pub pending: Option<(Time, Answer)>,
+    /// Whether the lease was renewed in this step.
+    pub renewed: bool,
     checks: mpsc::UnboundedSender<Checked>,
     checked: mpsc::UnboundedReceiver<Checked>,
 }
@@ -37,7 +39,7 @@ pub struct Restart {
 impl Restart {
     pub fn new() -> Self {
         let (checks, checked) = mpsc::unbounded_channel();
-        Restart { pending: None, checks, checked }
+        Restart { pending: None, renewed: false, checks, checked }
     }
 
     /// Checks the program in a thread of its own; [`checked`](Self::checked) returns the result.
@@ -63,9 +65,10 @@ impl Restart {
         }
     }
 
-    /// Whether the restart is due. The lease is fresh.
-    pub fn is_due(&self, now: Time, settled: bool) -> bool {
-        self.pending.as_ref().is_some_and(|(until, _)| settled || now >= *until)
+    /// Whether the restart is due at the end of a step: only with a fresh lease.
+    pub fn is_due(&mut self, now: Time, settled: bool) -> bool {
+        std::mem::take(&mut self.renewed)
+            && self.pending.as_ref().is_some_and(|(until, _)| settled || now >= *until)
     }
 }
 

@@ -12,12 +12,13 @@ use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
 use onemac_core::view::DefinitionId;
 use onemac_decisions::agent::Agent;
+use onemac_decisions::for_core::check_service;
 use onemac_definition::{Keyword, Mode};
 
+use super::checks::Checks;
 use super::conntrack_scan::ConntrackScanner;
 use super::context::Context;
-use super::event_counts::EventCounts;
-use super::health::Healths;
+use super::housekeeping::Housekeeping;
 use super::leaving::cost_of_leaving;
 use super::probes::{Probes, answers};
 use super::real_servers::RealServers;
@@ -26,11 +27,10 @@ use super::{event_log, protocol, secrets};
 use crate::director::engine;
 use crate::director::news::Servers;
 use crate::gossip::auth::PeerSecrets;
-use crate::kernel::{conntrack, xdp};
+use crate::kernel::{PathState, conntrack, xdp};
 use crate::messages::{
     Counters, Host, Moving, Owner, Service, Slice, Slices, Staged, Standing, Status, View, Warning,
 };
-use crate::observers::Observers;
 use crate::secret::SecretId;
 use crate::setup;
 
@@ -40,24 +40,13 @@ pub struct Snapshot<'a> {
     pub agent: &'a Agent,
     pub transports: &'a Transports,
     pub scanner: &'a ConntrackScanner,
-    pub healths: &'a Healths,
+    pub checks: &'a Checks,
     pub real_servers: &'a RealServers,
-    pub counts: &'a EventCounts,
-    pub observers: &'a Observers,
+    pub house: &'a Housekeeping,
     pub probes: &'a Probes,
-    /// Time at which the hosts last agreed on a view.
-    pub last_agreed: Time,
-    /// Name of the service device.
-    pub device: &'a str,
-    /// Whether the service device has a carrier.
-    pub carrier: bool,
-    /// Time of the last frame of another host, if there was one.
-    pub frame_heard: Option<Time>,
+    pub path: &'a PathState,
     /// State of the XDP program, which drops packets before the rules.
     pub xdp: xdp::Told,
-    /// End of the lease that the kernel last got.
-    pub lease_until: Option<Time>,
-    pub started: Time,
 }
 
 /// Returns the reason for which a host serves a service only as long as no other host does.
@@ -79,18 +68,18 @@ fn claimants(claims: &BTreeMap<&str, Claims>, service: &str, slice: u32) -> Vec<
 impl Snapshot<'_> {
     /// Returns the counts of the driver and of other parts.
     fn counters(&self) -> Counters {
-        let deliveries = self.observers.deliveries();
+        let deliveries = self.house.observers.deliveries();
         // The checks of services that a reload has removed are left out.
-        let mut checks = self.counts.counted().checks.clone();
+        let mut checks = self.house.counts.counted().checks.clone();
         checks.retain(|service, _| self.context.definition.service(service).is_some());
         Counters {
             checks,
             datagrams: self.transports.socket.counts.list(),
-            checks_lost: self.healths.lost(),
+            checks_lost: self.checks.lost(),
             events_delivered: deliveries.delivered,
             events_undelivered: deliveries.undelivered,
             log_lines_lost: self.context.log.losses().lines,
-            ..self.counts.counted().clone()
+            ..self.house.counts.counted().clone()
         }
     }
 
@@ -98,8 +87,8 @@ impl Snapshot<'_> {
     pub fn status(&self) -> Status {
         let Snapshot { now, context, agent: node, .. } = *self;
         let core = node.status(now);
-        let lease_ms = self.lease_until.map_or(0, |until| until.since(now).as_millis() as u64);
-        let disagreed_ms = if core.agreed { 0 } else { now.since(self.last_agreed).as_millis() as u64 };
+        let lease_ms = node.lease_until.map_or(0, |until| until.since(now).as_millis() as u64);
+        let disagreed_ms = if core.agreed { 0 } else { now.since(node.last_agreed).as_millis() as u64 };
         let speaks = self.transports.socket.peer_secrets();
         let mut problems = self.problems(&core, lease_ms);
         problems.extend(secrets::problem(context, &core, &speaks));
@@ -108,7 +97,8 @@ impl Snapshot<'_> {
         let mut warnings = context.warnings.list();
         warnings.extend(problems.iter().cloned().map(Into::into));
         let protocol = protocol::protocol(&context.host.name, node, &core);
-        let mut notes: Vec<Warning> = cost_of_leaving(context, &core).into_iter().map(Into::into).collect();
+        let mut notes: Vec<Warning> =
+            cost_of_leaving(&node.definitions, &core).into_iter().map(Into::into).collect();
         notes.extend(protocol::note(&protocol));
         let of_definition = context.definition.notes().into_iter();
         notes.extend(of_definition.map(|note| Warning::new(note.what, note.advice)));
@@ -123,6 +113,14 @@ impl Snapshot<'_> {
             warnings,
             notes,
             hosts: core.hosts.iter().map(|h| self.host(h, speaks.get(&h.name))).collect(),
+            leaving: node
+                .definitions
+                .kept()
+                .leaving
+                .values()
+                .filter(|host| node.hears(host))
+                .cloned()
+                .collect(),
             services: core.services.iter().map(|s| self.service(s, &core)).collect(),
             sees: self.probes.sees(now, &core, &context.host.name),
             conntrack: conntrack::table(),
@@ -137,7 +135,7 @@ impl Snapshot<'_> {
                 .map(|(id, waits)| Staged { definition: short(id), waits_for: waits.into_iter().collect() }),
             moving: self.moving(),
             slices: context.definition.slices,
-            device: self.device.into(),
+            device: self.path.name.clone(),
             counters: self.counters(),
             mac: context.definition.mac.to_string(),
             vips: context.definition.vips.clone(),
@@ -186,8 +184,7 @@ impl Snapshot<'_> {
     }
 
     fn service(&self, s: &ServiceStatus, core: &CoreStatus) -> Service {
-        let mut told = self.healths.tell(&s.name);
-        told.why = told.why.or_else(|| self.real_servers.why_ill(&s.name));
+        let why = self.agent.healths.why(&s.name);
         let left = |until: Time| until.since(self.now).as_secs() + 1;
         let written = self.context.definition.service(&s.name);
         let others = core.hosts.iter().filter(|h| h.alive && h.name != self.context.host.name);
@@ -201,9 +198,9 @@ impl Snapshot<'_> {
             moving: s.moving,
             unsettled: s.unsettled,
             drained: s.drained,
-            healthy: told.why.is_none(),
-            why: told.why,
-            held_out_s: told.held_until.filter(|until| *until > self.now).map(left),
+            healthy: why.is_none(),
+            why,
+            held_out_s: self.agent.healths.held_until(&s.name).filter(|until| *until > self.now).map(left),
             forwarded_by: written.and_then(|s| s.backends.as_ref()).map(engine::of),
             backends: listed,
             uncounted,
@@ -227,7 +224,7 @@ impl Snapshot<'_> {
     /// Returns the last error of a host's check of a service, if the service is unhealthy there.
     fn illness(&self, h: &HostStatus, service: &str) -> Option<String> {
         match h.name == self.context.host.name {
-            true => self.healths.tell(service).why.or_else(|| self.real_servers.why_ill(service)),
+            true => self.agent.healths.why(service),
             false => h.report.ill.get(service).cloned(),
         }
     }
@@ -309,7 +306,7 @@ impl Snapshot<'_> {
     pub fn owner(&self, client: IpAddr, port: Option<u16>, service: Option<String>) -> Result<Owner, String> {
         let first = || setup::services(&self.context.definition).into_iter().next().unwrap_or_default();
         let service = service.unwrap_or_else(first);
-        self.context.check_service(&service)?;
+        check_service(&self.context.definition, &service)?;
         setup::needs_port(&self.context.definition, &service, port)?;
         let slice = self.context.slice_of(&service, client, port);
         let owner = self.owner_of(&service, slice);

@@ -71,11 +71,6 @@ impl Systemd {
         self.more_due = (drain_timeout > USUAL).then_some(now);
     }
 
-    /// Whether systemd still waits for the agent to end, even if an operator has resumed the host since.
-    pub fn wants_an_end(&self) -> bool {
-        self.to.is_some() && self.told_to_end.is_some()
-    }
-
     /// Whether systemd will soon kill the agent, which it has told to end and which still waits for connections.
     pub fn loses_patience(&self, now: Time) -> bool {
         self.to.is_some() && self.told_to_end.is_some_and(|since| now.since(since) >= LEAVE_MAX)

@@ -7,8 +7,11 @@ use std::time::Duration;
 
 use nix::ifaddrs::getifaddrs;
 use nix::libc;
+use onemac_core::node::Input;
 use onemac_core::time::Time;
-use onemac_decisions::exchange::{Outgoing, Unicast};
+use onemac_decisions::agent::Agent;
+use onemac_decisions::exchange::{Outgoing, Unicast, Via};
+use onemac_decisions::frames::Frames;
 
 use crate::gossip::anti_entropy::AntiEntropy;
 use crate::gossip::auth::Kind;
@@ -16,7 +19,8 @@ use crate::gossip::beacon::Beacon;
 use crate::gossip::peer_message::PeerMessage;
 use crate::gossip::socket::GossipSocket;
 use crate::kernel::PathState;
-use crate::secret::Secrets;
+use crate::kernel::frame_watch::FrameWatch;
+use crate::reach::Reach;
 use crate::warnings::Warnings;
 
 /// Keys of the warnings about the second path for reports.
@@ -39,6 +43,9 @@ pub struct Transports {
     unspread: Option<(Time, Vec<u8>)>,
     /// Socket for frames on the service wire.
     pub beacon: Beacon,
+    /// Watch for any frame of another machine, and questions to machines outside the cluster.
+    pub frame_watch: FrameWatch,
+    pub reach: Reach,
     warnings: Warnings,
     beacon_due: Time,
     /// Time of the last failure to send a report on the service wire.
@@ -53,6 +60,8 @@ impl Transports {
         socket: Arc<GossipSocket>,
         anti_entropy: AntiEntropy,
         beacon: Beacon,
+        frame_watch: FrameWatch,
+        reach: Reach,
         warnings: Warnings,
     ) -> Self {
         Transports {
@@ -60,6 +69,8 @@ impl Transports {
             anti_entropy,
             unspread: None,
             beacon,
+            frame_watch,
+            reach,
             warnings,
             beacon_due: Time::default(),
             sending_failed: None,
@@ -72,10 +83,34 @@ impl Transports {
         self.socket.send_to_hosts(Some(host), Kind::PeerMessage, &message.encode());
     }
 
+    /// Returns the time at which the agent or the waiting frames are due.
+    pub fn due(&self, now: Time, agent: &Agent) -> Time {
+        self.beacon.due(now, agent.pause()).into_iter().fold(agent.next_deadline(), Time::min)
+    }
+
+    /// Gives the agent the frames on the service wire; returns whether any was new. Forged frames and copies cause no step.
+    pub fn receive_frames(&mut self, now: Time, agent: &mut Agent) -> bool {
+        let frames = self.beacon.read(now, agent.pause());
+        let messages = agent.frames.read(now, &frames);
+        if messages.is_empty() {
+            return false;
+        }
+        self.heard_frame(now, agent);
+        agent.receive(now, messages.into_iter().map(|message| (Via::Frame, message)));
+        true
+    }
+
+    /// Reports frames to the agent once a heartbeat, however many come.
+    pub fn heard_frame(&mut self, now: Time, agent: &mut Agent) {
+        if self.frame_watch.is_news(now) {
+            agent.handle(now, Input::Frame);
+        }
+    }
+
     /// Sends a report by datagrams and frames. Returns whether one of them has left.
-    pub fn send_report(&mut self, now: Time, outgoing: Outgoing, device: &str) -> bool {
+    pub fn send_report(&mut self, now: Time, outgoing: Outgoing, frames: &Frames, device: &str) -> bool {
         let Outgoing { messages, broadcast, unicast_to, anti_entropy } = outgoing;
-        let mut left = broadcast && self.send_on_service_wire(now, &messages, device);
+        let mut left = broadcast && self.send_on_service_wire(now, &messages, frames, device);
         for host in &unicast_to {
             for message in &messages {
                 left |= self.socket.send_to_hosts(Some(host), Kind::Report, message);
@@ -100,8 +135,14 @@ impl Transports {
     }
 
     /// Sends frames on the service wire; returns whether all left.
-    fn send_on_service_wire(&mut self, now: Time, messages: &[Vec<u8>], device: &str) -> bool {
-        let sent = messages.iter().try_for_each(|message| self.beacon.send(message));
+    fn send_on_service_wire(
+        &mut self,
+        now: Time,
+        messages: &[Vec<u8>],
+        frames: &Frames,
+        device: &str,
+    ) -> bool {
+        let sent = messages.iter().try_for_each(|message| self.beacon.send(&frames.sign(message)));
         match &sent {
             Ok(()) => {
                 if self.sending_failed.is_some_and(|at| now.since(at) > FAILURE_STANDS) {
@@ -127,14 +168,14 @@ impl Transports {
         sent.is_ok()
     }
 
-    /// Follows the service device: opens the second path anew if the device or its address has changed.
+    /// Follows the service device: opens the second path anew if the device has changed.
     pub fn follow_device(&mut self, now: Time, path: &PathState) {
-        let PathState { up, index, mac, name, .. } = path;
-        if !up || self.beacon.is_on(*index, *mac) || now < self.beacon_due {
+        let PathState { up, index, name, .. } = path;
+        if !up || self.beacon.is_on(*index) || now < self.beacon_due {
             return;
         }
         self.beacon_due = now + REOPEN;
-        match self.beacon.on(*index, *mac) {
+        match Beacon::open(*index) {
             Ok(beacon) => {
                 self.beacon = beacon;
                 self.warnings.clear(BEACON_WARNING);
@@ -147,12 +188,6 @@ impl Transports {
         }
     }
 
-    /// Replaces the secrets.
-    pub fn set_secrets(&mut self, secrets: &Secrets) {
-        self.socket.set_keys(secrets.keys());
-        self.beacon.set_keys(&secrets.keys());
-    }
-
     /// Returns how many datagrams of late failed authentication, were replayed, came from unknown addresses, or could not be
     /// read.
     pub fn refused(&self) -> [u64; 4] {
@@ -160,8 +195,8 @@ impl Transports {
     }
 
     /// Updates the counts of refused datagrams. Call it about once a second.
-    pub fn count_refused(&mut self, now: Time) {
-        if !self.beacon.elsewhere().is_empty() {
+    pub fn count_refused(&mut self, now: Time, frames: &mut Frames) {
+        if frames.is_copied() {
             self.copied = Some(now);
             self.warnings.raise(
                 COPIED,

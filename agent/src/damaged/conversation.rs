@@ -3,14 +3,15 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use onemac_core::node::{Action, Input, Node};
+use onemac_core::node::{Action, Input, Node, Start};
 use onemac_core::time::Time;
 use onemac_decisions::agent::{Agent, Output};
-use onemac_decisions::exchange::{Exchange, Via};
+use onemac_decisions::definitions::{Definitions, Kept, Named};
+use onemac_decisions::exchange::Via;
+use onemac_decisions::frames::Frames;
 use onemac_definition::Definition;
 
 use crate::secret::Secrets;
-use crate::setup;
 
 pub const DEFINITION: &str = "
 cluster: c
@@ -36,6 +37,11 @@ pub fn secrets() -> Secrets {
     Secrets::parse(&"07".repeat(32)).unwrap()
 }
 
+pub fn definitions(host: &str) -> Definitions {
+    let (key, me) = (*secrets().hash_key(), definition().host(host).unwrap().clone());
+    Definitions::new(Named::new(definition().clone(), &key), key, me, String::new(), Kept::default())
+}
+
 /// An agent with a kernel that carries out every change.
 pub struct Host {
     pub agent: Agent,
@@ -44,18 +50,15 @@ pub struct Host {
 
 impl Host {
     pub fn new(name: &str, run: u8) -> Self {
-        let cluster = setup::cluster(definition(), &secrets());
         let now = Time::from_millis(1000);
-        let node = Node::new(name, cluster, setup::timing(definition()), 1000 + u64::from(run), now);
-        Self::with(node, name, run, now)
+        let start = Start { incarnation: 1000 + u64::from(run), ..definitions(name).start() };
+        Self::with(Node::start(start, now), name, run, now)
     }
 
     pub fn with(node: Node, name: &str, run: u8, now: Time) -> Self {
-        let (hosts, interval) = (&definition().hosts, definition().timing.heartbeat);
-        let mut exchange = Exchange::new(name, [run; 8], interval, now);
-        exchange.set_hosts(hosts.iter().map(|host| host.name.clone()), interval);
-        exchange.set_own_network(false);
-        Host { agent: Agent::new(node, exchange, Vec::new()), now }
+        let mut agent = Agent::new(now, node, definitions(name), Frames::new("c", &[], [0; 6]), [run; 8]);
+        agent.exchange.set_own_network(false);
+        Host { agent, now }
     }
 
     /// Gives the core an input; returns the messages that the agent sends to all.
@@ -82,7 +85,7 @@ impl Host {
     }
 
     pub fn receive(&mut self, via: Via<'_>, message: &[u8]) -> Vec<Vec<u8>> {
-        self.agent.receive(self.now, [(via, message)], |_| true);
+        self.agent.receive(self.now, [(via, message)]);
         self.messages()
     }
 

@@ -1,20 +1,14 @@
 //! Notes on less obvious effects of the definition of a service with real servers.
 
 use onemac_core::sight::IpVersion;
-use onemac_definition::{CheckKind, Definition, Service};
+use onemac_decisions::health::is_about_host;
+use onemac_definition::{Definition, Service};
 
 use super::pool;
 
 /// Notes on a definition, for the operator who has it checked.
 pub fn notes(definition: &Definition) -> Vec<String> {
     definition.services.iter().flat_map(|service| of_service(definition, service)).collect()
-}
-
-/// Whether a service's own check is about this host. Beside the check of real servers only a command is: it tells
-/// whether the director is healthy.
-pub fn is_about_host(service: &Service) -> bool {
-    let is_command = service.check.as_ref().is_some_and(|check| matches!(check.kind, CheckKind::Exec { .. }));
-    service.backends.as_ref().is_none_or(|backends| backends.check.is_some() && is_command)
 }
 
 fn of_service(definition: &Definition, service: &Service) -> Vec<String> {

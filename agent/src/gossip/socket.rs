@@ -198,11 +198,6 @@ impl GossipSocket {
         *self.stranger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the other hosts by address.
-    pub fn peers(&self) -> HashMap<SocketAddr, String> {
-        self.known_peers().clone()
-    }
-
     /// Locks the other hosts for reading.
     fn known_peers(&self) -> RwLockReadGuard<'_, HashMap<SocketAddr, String>> {
         // A panic while the lock was held leaves the old hosts or the new ones.

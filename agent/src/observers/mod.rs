@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 pub use self::hook::Deliveries;
 use self::hook::Delivery;
 use self::source::Source;
-use crate::command::runtime;
+use crate::runtime::runtime;
 use crate::warnings::Warnings;
 
 /// Maximum number of messages that the loop has not read yet. It reads them every second.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use onemac_core::time::Time;
 
-/// True time in nanoseconds since the world began. No host can read it.
+/// True time in nanoseconds since the world began, for up to four hours. No host can read it.
 pub type At = u64;
 
 /// A millisecond of true time.
@@ -16,7 +16,7 @@ pub fn nanos(d: Duration) -> At {
 }
 
 /// Clock of a host: it starts at some value, and runs fast or slow.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
     /// Reading at the beginning of the world.
     pub origin: u64,
@@ -27,8 +27,7 @@ pub struct Clock {
 impl Clock {
     /// Returns the clock's reading.
     pub fn read(&self, at: At) -> Time {
-        let rate = u128::from((1_000_000 + self.fast_ppm).unsigned_abs());
-        Time(self.origin + (u128::from(at) * rate / 1_000_000) as u64)
+        Time(self.origin + at * (1_000_000 + self.fast_ppm).unsigned_abs() / 1_000_000)
     }
 
     /// Returns the true length of a duration that this clock measures.
@@ -38,9 +37,8 @@ impl Clock {
 
     /// Returns the first moment at which the clock shows `time` or more.
     pub fn when(&self, time: Time) -> At {
-        let rate = u128::from((1_000_000 + self.fast_ppm).unsigned_abs());
-        let passed = u128::from(time.0.saturating_sub(self.origin));
-        (passed * 1_000_000).div_ceil(rate) as At
+        let passed = time.0.saturating_sub(self.origin);
+        passed.saturating_mul(1_000_000).div_ceil((1_000_000 + self.fast_ppm).unsigned_abs())
     }
 }
 

@@ -19,6 +19,8 @@ pub enum Kind {
     Lone(usize),
     /// No faults: an operator is at work.
     Operator,
+    /// No faults of machines or wires but deaths: an admin edits files, gives commands and restarts agents in any order.
+    Admin,
 }
 
 /// Parameters of one run.
@@ -30,7 +32,7 @@ pub struct Config {
     pub hosts: usize,
     /// Slices of each service.
     pub slices: u32,
-    /// Services of the cluster.
+    /// Services of the cluster; the last one is `default`.
     pub services: Vec<Service>,
     /// Timing of the protocol.
     pub timing: Timing,
@@ -45,6 +47,8 @@ pub struct Config {
     /// Least time between two readings of an agent's socket, in milliseconds; zero: it reads each datagram at once. With hundreds
     /// of hosts the simulator is several times quicker if each reads many datagrams together.
     pub reads_every_ms: u64,
+    /// Whether an agent on which no slice moves reads frames together after the first one, as the program does.
+    pub reads_together: bool,
     /// Chance, in thousandths, that all connections of a host have ended; the dice are thrown every 20 ms.
     pub connections_end: u64,
     /// Interval of client frames that reach all hosts, in milliseconds; 0: never.
@@ -80,11 +84,33 @@ impl Config {
     /// Returns whether a host runs the earlier release: it adds nothing to its reports, and takes all others for such hosts. In one
     /// of 50 runs every second host does.
     pub fn is_earlier_release(&self, host: usize) -> bool {
-        self.seed % 50 == 7 && host as u64 % 2 == self.seed / 50 % 2
+        self.kind != Kind::Admin && self.seed % 50 == 7 && host as u64 % 2 == self.seed / 50 % 2
     }
 
     /// Returns the run of a seed. `hosts` and `partition` override the seed's own choice.
     pub fn of_seed(seed: u64, hosts: Option<usize>, partition: Option<Partition>) -> Self {
+        if partition.is_none() && Dice::new(seed, 12).chance(100) {
+            return Self::of_admin(seed, hosts);
+        }
+        Self::of_faults(seed, hosts, partition)
+    }
+
+    /// Returns the admin's run of a seed. Slips need few hosts, and matter most there.
+    pub fn of_admin(seed: u64, hosts: Option<usize>) -> Self {
+        let mut dice = Dice::new(seed, 13);
+        let mut config =
+            Self::of_faults(seed, hosts.or(Some(dice.between(2, 5) as usize)), Some(Partition::Serve));
+        // Its files leave hosts out. And a host that starts alone waits for a frame: without clients nobody need serve.
+        config.services.iter_mut().for_each(|service| service.hosts.clear());
+        (config.kind, config.frames_every_ms) = (Kind::Admin, 100);
+        Config {
+            trouble_ms: config.quiet_ms() + dice.between(3, 9) * config.timing.lease.as_millis() as u64,
+            ..config
+        }
+    }
+
+    /// Returns the run of a seed without an admin.
+    pub fn of_faults(seed: u64, hosts: Option<usize>, partition: Option<Partition>) -> Self {
         let mut dice = Dice::new(seed, 1);
         let ms = Duration::from_millis;
         // The default, a fast timing that heals in less than 600 ms, and likely choices of users.
@@ -108,6 +134,7 @@ impl Config {
             router: other.chance(800),
             own_network: dice.chance(300),
             reads_every_ms: 0,
+            reads_together: !seed.is_multiple_of(5),
             connections_end: Dice::new(seed, 5).pick(&[CONNECTIONS_END, CONNECTIONS_END, 5, 0]),
             frames_every_ms: other.pick(&[100, 100, 2000, 0]),
             probes: true,
@@ -128,10 +155,15 @@ impl Config {
     pub fn quiet_ms(&self) -> u64 {
         match self.kind {
             Kind::Wild => 0,
-            Kind::Lone(_) | Kind::Operator => {
+            Kind::Lone(_) | Kind::Operator | Kind::Admin => {
                 100 + (self.timing.lease * 3 / 2 + self.timing.heartbeat * 4).as_millis() as u64
             }
         }
+    }
+
+    /// Returns the time after the last fault within which every slice must have its owner; see `docs/protocol.md`.
+    pub fn healing_bound(&self) -> At {
+        slowest(self.timing.expiry() * 4 + self.timing.heartbeat * 6)
     }
 
     /// Returns the same run with a rule left out.
@@ -144,7 +176,7 @@ impl Config {
 fn services(seed: u64, count: u64, hosts: usize) -> Vec<Service> {
     let mut dice = Dice::new(seed, 7);
     let service = |i| {
-        let shared = Service::shared(format!("service{i}"));
+        let shared = Service::shared(if i + 1 == count { "default".into() } else { format!("service{i}") });
         if dice.chance(600) {
             return shared;
         }

@@ -1,6 +1,6 @@
 //! A deterministic simulator of a cluster.
 //!
-//! The simulator drives [`onemac_core::node::Node`], the same that the daemon drives, through worlds in which clocks
+//! The simulator drives [`onemac_decisions::agent::Agent`], the same that the daemon drives, through worlds in which clocks
 //! drift, hosts crash, stall and return, kernels are late or refuse, and datagrams are lost, doubled,
 //! delayed and reordered, on links that are cut one way or both. A seed is a world: it reproduces a run to
 //! the letter.
@@ -18,6 +18,7 @@ pub mod clock;
 pub mod config;
 pub mod dice;
 pub mod fault;
+pub mod files;
 pub mod kernel;
 pub mod knowledge;
 pub mod mask;

@@ -7,7 +7,7 @@ use clap::{Parser, ValueEnum};
 use onemac_core::node::{Mutation, Partition, RULES};
 use onemac_sim::clock::MS;
 use onemac_sim::config::Config;
-use onemac_sim::fault::{Fault, Planned, plan};
+use onemac_sim::fault::{Planned, plan};
 use onemac_sim::run::run;
 use onemac_sim::shorten::shorten;
 use onemac_sim::stories::violations;
@@ -33,6 +33,9 @@ struct Arguments {
     /// Policy for a part of a cluster [by seed: every fourth run is `majority`].
     #[arg(long)]
     policy: Option<Policy>,
+    /// Only runs with an admin who edits files, gives commands and restarts agents [by seed: every tenth].
+    #[arg(long, conflicts_with = "policy")]
+    admin: bool,
     /// Runs at a time [one a processor].
     #[arg(long)]
     threads: Option<usize>,
@@ -69,6 +72,7 @@ fn main() -> ExitCode {
             Policy::Serve => Partition::Serve,
             Policy::Majority => Partition::Majority,
         }),
+        admin: arguments.admin,
         mutation: arguments.without,
         threads: threads.unwrap_or(1),
         enough: arguments.enough,
@@ -116,12 +120,12 @@ fn print(summary: &Summary, seconds: f64) {
     println!("{} runs, {:.0} s of cluster time in {seconds:.1} s", summary.runs, summary.lasted as f64 / 1e9);
     println!(
         "{} faults, {} datagrams, {} kernel changes",
-        summary.counts.faults.iter().sum::<u64>(),
+        summary.counts.faults.values().sum::<u64>(),
         summary.counts.datagrams,
         summary.counts.commits
     );
-    let kinds = Fault::KINDS.iter().zip(summary.counts.faults);
-    let kinds: Vec<String> = kinds.map(|(kind, count)| format!("{kind} {count}")).collect();
+    let kinds: Vec<String> =
+        summary.counts.faults.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
     println!("faults by kind: {}", kinds.join(", "));
     println!("{} runs with one host's faults, or an operator's commands, alone", summary.counts.judged);
     println!(

@@ -4,9 +4,13 @@ use std::rc::Rc;
 
 use onemac_core::connection_lists::List;
 use onemac_core::report::{Claims, Stamp};
+use onemac_decisions::commands::AdminCommand;
 
 use crate::clock::{At, MS};
 use crate::dice::Dice;
+
+/// Bytes of a frame that are not its message.
+const AROUND_A_MESSAGE: u64 = 52;
 
 /// Request for a list of connections.
 #[derive(Clone, Debug)]
@@ -23,9 +27,9 @@ pub type Newest = ((usize, u32), At);
 /// Content of a packet.
 #[derive(Clone, Debug)]
 pub enum Content {
-    /// Message of the exchange, as the shipped program makes it, in a frame on the service wire.
+    /// Frame on the service wire, as the shipped program makes it.
     Frame(Rc<[u8]>),
-    /// The same in a datagram, which holds for one agent of its receiver, or a greeting if there is no message.
+    /// Message in a datagram, which holds for one agent of its receiver, or a greeting if there is no message.
     Datagram {
         /// Numbers of the agents that send and should receive it; 0 if the receiver is not known yet.
         agents: (u64, u64),
@@ -36,14 +40,19 @@ pub enum Content {
     Ask(Rc<Ask>),
     /// Answer to a request.
     List(Rc<List<Newest>>),
+    /// An operator's command, with its number.
+    Command(u64, AdminCommand),
+    /// Outcome of a command.
+    Reply(u64, Result<String, String>),
 }
 
 impl Content {
-    /// Returns the size in bytes. Requests and lists are small enough for every wire.
+    /// Returns the size of the message in bytes. All but reports are small enough for every wire.
     pub fn size(&self) -> u64 {
         match self {
-            Content::Frame(bytes) | Content::Datagram { bytes: Some(bytes), .. } => bytes.len() as u64,
-            Content::Datagram { .. } | Content::Ask(_) | Content::List(_) => 0,
+            Content::Frame(frame) => frame.len() as u64 - AROUND_A_MESSAGE,
+            Content::Datagram { bytes: Some(bytes), .. } => bytes.len() as u64,
+            _ => 0,
         }
     }
 }
@@ -57,7 +66,7 @@ pub struct Datagram {
     pub content: Content,
 }
 
-/// Damage of one direction of a host's port.
+/// Damage of one direction of a host's port, or of a link between two hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Damage {
     /// Lost packets, in thousandths.
@@ -88,23 +97,12 @@ impl Damage {
     }
 }
 
-/// Fault of a link.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trouble {
-    /// All datagrams are lost.
-    Cut,
-    /// Lost datagrams, in thousandths, and additional delay of all, in milliseconds.
-    Poor(u64, u64),
-    /// Messages above this size in bytes are lost.
-    Narrow(u64),
-}
-
 /// State of all links.
 #[derive(Debug)]
 pub struct Network {
     hosts: usize,
     /// Faults of each link, by sender and receiver.
-    links: Vec<Vec<Trouble>>,
+    links: Vec<Vec<Damage>>,
     /// Lost datagrams, in thousandths.
     pub loss: u64,
     /// Doubled datagrams, in thousandths.
@@ -123,7 +121,7 @@ impl Network {
     }
 
     /// Begins or ends a fault of a link.
-    pub fn trouble(&mut self, from: usize, to: usize, trouble: Trouble, begins: bool) {
+    pub fn trouble(&mut self, from: usize, to: usize, trouble: Damage, begins: bool) {
         let link = &mut self.links[from * self.hosts + to];
         match link.iter().position(|&t| t == trouble) {
             _ if begins => link.push(trouble),
@@ -133,7 +131,7 @@ impl Network {
     }
 
     /// Returns the faults of a link.
-    pub fn troubles(&self, from: usize, to: usize) -> &[Trouble] {
+    pub fn troubles(&self, from: usize, to: usize) -> &[Damage] {
         &self.links[from * self.hosts + to]
     }
 

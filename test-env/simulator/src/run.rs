@@ -4,7 +4,7 @@ use onemac_core::node::{ASK_PAUSE_MAX, Partition};
 
 use crate::check::Checks;
 use crate::clock::{At, MS, nanos};
-use crate::config::{Config, slowest};
+use crate::config::{Config, Kind};
 use crate::dice::Dice;
 use crate::fault::Planned;
 use crate::mask::Mask;
@@ -29,11 +29,6 @@ pub struct Outcome {
     pub story: Vec<String>,
 }
 
-/// Returns the time after the last fault within which every slice must have its owner; see `docs/protocol.md`.
-pub fn healing_bound(config: &Config) -> At {
-    slowest(config.timing.expiry() * 4 + config.timing.heartbeat * 6)
-}
-
 /// Returns the time after that within which clients must get resets for connections that died with a host, as seen by its heir,
 /// even if other hosts have connections of the slice: the heir asks again after [`ASK_PAUSE_MAX`] at last, no datagram is lost
 /// any more, and then its kernel has to change.
@@ -53,7 +48,7 @@ pub fn run(config: &Config, plan: &[Planned], tell: bool) -> Outcome {
     let mut healed = None;
     let violation = phases(&mut world, &mut healed).err();
     Outcome {
-        counts: world.counts,
+        counts: world.counts.clone(),
         excused: world.excused(),
         healed,
         lasted: world.now,
@@ -64,7 +59,10 @@ pub fn run(config: &Config, plan: &[Planned], tell: bool) -> Outcome {
 
 fn phases(world: &mut World, healed: &mut Option<At>) -> Result<(), Violation> {
     let config = world.config.clone();
-    world.run(config.trouble_ms * MS, |_| false)?;
+    // Somebody must serve in whatever state an admin leaves the cluster. A command for another host may arrive for three seconds.
+    let left_alone =
+        if config.kind == Kind::Admin { (config.healing_bound() * 5 / 4).max(3300 * MS) } else { 0 };
+    world.run(config.trouble_ms * MS + left_alone, |_| false)?;
 
     let start = world.now;
     world.settle_definition();
@@ -79,7 +77,7 @@ fn phases(world: &mut World, healed: &mut Option<At>) -> Result<(), Violation> {
             world.run(held_until, |w| !is_held(w))?;
             start = world.now;
         }
-        if !world.run(start + healing_bound(&config), is_whole)? {
+        if !world.run(start + config.healing_bound(), is_whole)? {
             if is_held(world) && world.now < held_until {
                 continue;
             }

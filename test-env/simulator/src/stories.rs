@@ -27,6 +27,7 @@ pub fn config(hosts: usize, partition: Partition) -> Config {
         router: true,
         own_network: false,
         reads_every_ms: 0,
+        reads_together: false,
         connections_end: CONNECTIONS_END,
         frames_every_ms: 100,
         probes: true,

@@ -8,7 +8,7 @@ use onemac_core::node::{Mutation, Partition};
 use crate::clock::At;
 use crate::config::Config;
 use crate::fault::plan;
-use crate::run::{healing_bound, run};
+use crate::run::run;
 use crate::world::{Counts, Excused, Violation};
 
 /// Selection of runs.
@@ -22,6 +22,8 @@ pub struct Series {
     pub hosts: Option<usize>,
     /// Behaviour of a part of the cluster that is cut off; none: chosen by the seed.
     pub partition: Option<Partition>,
+    /// Whether all runs are an admin's.
+    pub admin: bool,
     /// Rule of the protocol that is left out.
     pub mutation: Option<Mutation>,
     /// Number of threads.
@@ -33,7 +35,10 @@ pub struct Series {
 impl Series {
     /// Returns the run of a seed.
     pub fn config(&self, seed: u64) -> Config {
-        let config = Config::of_seed(seed, self.hosts, self.partition);
+        let config = match self.admin {
+            true => Config::of_admin(seed, self.hosts),
+            false => Config::of_seed(seed, self.hosts, self.partition),
+        };
         Config { mutation: self.mutation, ..config }
     }
 }
@@ -72,7 +77,9 @@ pub fn run_all(series: &Series, progress: impl Fn(u64) + Sync) -> Summary {
             let outcome = run(&config, &plan(&config), false);
             let Ok(mut total) = total.lock() else { return };
             total.runs += 1;
-            total.counts.faults.iter_mut().zip(outcome.counts.faults).for_each(|(all, more)| *all += more);
+            for (kind, count) in &outcome.counts.faults {
+                *total.counts.faults.entry(kind.clone()).or_default() += count;
+            }
             total.counts.judged += outcome.counts.judged;
             total.counts.datagrams += outcome.counts.datagrams;
             total.counts.commits += outcome.counts.commits;
@@ -83,7 +90,7 @@ pub fn run_all(series: &Series, progress: impl Fn(u64) + Sync) -> Summary {
             total.excused.times += outcome.excused.times;
             total.excused.lasted += outcome.excused.lasted;
             if let Some(healed) = outcome.healed {
-                total.healed.push((healed * 1000 / healing_bound(&config)) as u32);
+                total.healed.push((healed * 1000 / config.healing_bound()) as u32);
                 total.slowest = total.slowest.max(healed);
             }
             if let Some(violation) = outcome.violation {

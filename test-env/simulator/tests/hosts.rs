@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use onemac_core::node::{Follow, HoldReason, Input, Mutation, Partition, Sources, Staged};
+use onemac_core::node::{HoldReason, Input, Mutation, Partition};
 use onemac_core::report::{Heard, HostState, Report, Stamp};
-use onemac_core::service::{Mode, Service};
-use onemac_core::view::{Cluster, DefinitionId};
+use onemac_core::view::DefinitionId;
+use onemac_definition::{Definition, Mode, PortRange, Protocol, Service};
 use onemac_sim::clock::MS;
 use onemac_sim::config::{Config, Kind};
 use onemac_sim::fault::{AdminCommand, Fault, Incarnation};
@@ -286,25 +286,22 @@ fn a_definition_that_the_kernel_refuses_can_be_replaced() {
 }
 
 /// Gives all hosts another definition, which differs from the first one by this change.
-fn reload(world: &mut World, change: impl Fn(&mut Cluster)) {
-    let mut cluster = world.cluster.clone();
-    cluster.definition = DefinitionId([8; 16]);
-    change(&mut cluster);
-    let follow = Follow {
-        services: ["default".into()].into(),
-        drain_timeout: Duration::from_secs(600),
-        ..Follow::default()
-    };
-    let staged = Staged { cluster, follow, sources: Sources::new() };
-    (0..3).for_each(|host| world.feed(host, Input::Stage(Box::new(staged.clone()))));
+fn reload(world: &mut World, change: impl Fn(&mut Definition)) {
+    let mut definition = Definition::clone(&world.file(0).definition);
+    change(&mut definition);
+    (0..world.hosts.len()).for_each(|host| world.reload(host, &definition, false));
+}
+
+/// Adds a service that takes a port from `default`.
+fn add_more(definition: &mut Definition) {
+    let (ports, protocols) = (vec![PortRange::one(25)], vec![Protocol::Tcp]);
+    definition.services.push(Service { name: "more".into(), ports, protocols, ..Service::default() });
 }
 
 #[test]
 fn a_host_that_the_new_definition_does_not_have_hands_over_and_ends() {
     let mut world = whole(&serve(3));
-    reload(&mut world, |cluster| {
-        cluster.hosts.remove(&name(1));
-    });
+    reload(&mut world, |definition| drop(definition.hosts.remove(1)));
     let has_ended = |world: &World| world.hosts[1].node.is_none();
     assert_eq!(world.run(world.now + 20_000 * MS, has_ended), Ok(true));
     assert!(node(&world, 0).agreed());
@@ -333,11 +330,7 @@ fn who_is_drained_of_everything_takes_no_service_that_is_new() {
     let mut world = whole(&serve(3));
     world.feed(1, Input::Drain { service: None });
     passes(&mut world, 500);
-    reload(&mut world, |cluster| {
-        let mut more = cluster.services[0].clone();
-        more.name = "more".into();
-        cluster.services.push(more);
-    });
+    reload(&mut world, add_more);
     passes(&mut world, 500);
     assert_eq!(node(&world, 1).as_member().drained.len(), 2);
     assert_eq!(status(&world, 1).services.iter().map(|s| s.owned).sum::<u32>(), 0);
@@ -346,22 +339,12 @@ fn who_is_drained_of_everything_takes_no_service_that_is_new() {
 #[test]
 fn a_service_that_was_never_drained_is_not_drained_by_a_reload() {
     let mut world = whole(&serve(1));
-    let mut stage = |definition, services: &[&str], sources| {
-        let mut cluster = Cluster { definition: DefinitionId([definition; 16]), ..world.cluster.clone() };
-        cluster.services = services.iter().copied().map(Service::shared).collect();
-        let follow = Follow {
-            services: ["default".into()].into(),
-            drain_timeout: Duration::from_secs(600),
-            ..Follow::default()
-        };
-        world.feed(0, Input::Stage(Box::new(Staged { cluster, follow, sources })));
-        world.feed(0, Input::Drain { service: Some("more".into()) });
-        node(&world, 0).as_member().drained
-    };
-    assert!(stage(8, &["default", "more"], Sources::new()).contains("more"));
+    reload(&mut world, add_more);
+    world.feed(0, Input::Drain { service: Some("more".into()) });
+    assert!(node(&world, 0).as_member().drained.contains("more"));
     // The other service takes over the traffic of `more`.
-    let sources = Sources::from([("default".into(), ["more".into()].into())]);
-    assert!(!stage(9, &["default"], sources).contains("default"));
+    reload(&mut world, |_| {});
+    assert_eq!(node(&world, 0).as_member().drained, BTreeSet::new());
 }
 
 /// The host's clock went back: its present reports would be older than its last ones.
@@ -416,8 +399,7 @@ fn an_agent_that_stands_still_for_half_a_second_costs_nobody_anything() {
 fn a_returning_host_takes_the_service_of_one_host_back_only_where_the_definition_says_so() {
     for preempt in [false, true] {
         let mut world = whole(&serve(3));
-        let mode = Mode::Single { preempt };
-        reload(&mut world, |cluster| cluster.services[0].mode = mode.clone());
+        reload(&mut world, |it| (it.services[0].mode, it.services[0].preempt) = (Mode::Single, preempt));
         passes(&mut world, 3000);
         assert_eq!(owned(&world), [SLICES, 0, 0]);
         world.feed(0, Input::Drain { service: None });
@@ -428,4 +410,52 @@ fn a_returning_host_takes_the_service_of_one_host_back_only_where_the_definition
         passes(&mut world, 3000);
         assert_eq!(owned(&world), if preempt { vec![SLICES, 0, 0] } else { second });
     }
+}
+
+/// The delay counts from the return, however the host was away. It keeps no client waiting.
+#[test]
+fn a_preferred_host_waits_for_its_delay_as_long_as_another_one_serves() {
+    let pause = Fault::Pause { host: 0, ms: 7000, kernel_goes_on: true };
+    let unreached = Fault::Unreached { host: 0, ms: 7000, by_nobody: false };
+    for fault in [Fault::Unplug { host: 0, ms: 7000, gossip_too: true }, pause, unreached] {
+        let mut world = whole(&serve(3));
+        reload(&mut world, |it| {
+            let service = &mut it.services[0];
+            (service.mode, service.preempt, service.preempt_delay) =
+                (Mode::Single, true, Some(Duration::from_secs(5)));
+        });
+        for others_die in [false, true] {
+            passes(&mut world, 30_000);
+            assert_eq!(owned(&world), [SLICES, 0, 0], "{fault:?}");
+            world.befall(fault.clone());
+            passes(&mut world, 7000 + if others_die { 2000 } else { 4900 });
+            assert_eq!(owned(&world), [0, SLICES, 0], "{fault:?}");
+        }
+        (1..3).for_each(|host| world.kill(host));
+        assert_eq!(
+            world.run(world.now + 2500 * MS, |world| owned(world)[0] == SLICES),
+            Ok(true),
+            "{fault:?}"
+        );
+    }
+}
+
+/// The new definition has one host, which is no reason for the others to end as a lone host does.
+#[test]
+fn hosts_hand_over_to_the_only_one_of_a_new_definition() {
+    let mut world = whole(&Config { connections_end: 0, ..serve(3) });
+    reload(&mut world, |definition| definition.hosts.truncate(1));
+    passes(&mut world, 300);
+    assert_eq!(owned(&world), [SLICES, 0, 0]);
+    assert!((1..3).all(|host| status(&world, host).services[0].moving > 0), "their connections stay");
+}
+
+/// The agent takes the other host from its checkpoint, and never hears it. No router can tell it that it is not deaf.
+#[test]
+fn a_lease_that_ends_for_a_host_that_died_before_the_agent_started_is_no_trouble() {
+    let mut world = whole(&Config { router: false, ..serve(2) });
+    (0..2).for_each(|host| world.kill(host));
+    passes(&mut world, 400);
+    world.start(1, Incarnation::Same);
+    assert_eq!(world.run(world.now + 4000 * MS, |world| owned(world) == [0, SLICES]), Ok(true));
 }

@@ -47,7 +47,16 @@ fn is_missed(rule: &str, mutation: Mutation) -> bool {
     }
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let mutation = Some(mutation);
-    let series = Series { from: 0, seeds: SEEDS, hosts: None, partition: None, mutation, threads, enough: 1 };
+    let series = Series {
+        from: 0,
+        seeds: SEEDS,
+        hosts: None,
+        partition: None,
+        admin: false,
+        mutation,
+        threads,
+        enough: 1,
+    };
     !run_all(&series, |_| {}).violations.is_empty()
 }
 

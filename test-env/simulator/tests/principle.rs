@@ -13,8 +13,7 @@ use onemac_sim::config::{Config, Kind};
 use onemac_sim::fault::{AdminCommand, Fault, Incarnation, Planned};
 use onemac_sim::name::name;
 use onemac_sim::network::Damage;
-use onemac_sim::run::healing_bound;
-use onemac_sim::stories::{at, bits, config, cut, node, owned, passes, two_sides, violations, whole};
+use onemac_sim::stories::{asleep, at, bits, config, cut, node, owned, passes, two_sides, violations, whole};
 use onemac_sim::whole::is_whole;
 use onemac_sim::world::{Violation, World};
 
@@ -138,7 +137,7 @@ fn a_deaf_host_keeps_nobody_from_taking_over_from_the_dead() {
             let all_served = |w: &World| {
                 (1..5).map(|h| w.accepts(h).len()).sum::<u32>() == config.slices && w.accepts(0).is_empty()
             };
-            let within = world.now + healing_bound(&config);
+            let within = world.now + config.healing_bound();
             assert_eq!(world.run(within, all_served), Ok(true), "{policy:?}, seed {seed}");
         }
     }
@@ -275,7 +274,7 @@ fn the_words_of_the_dead_said_again_keep_nobody_from_agreeing() {
             ];
             let mut world = World::new(config.clone(), &plan, Checks::new(&config, &plan));
             assert_eq!(world.run(8100 * MS, |_| false), Ok(false));
-            let within = (healing_bound(&config) / MS) as u64;
+            let within = (config.healing_bound() / MS) as u64;
             assert!(is_whole_within(&mut world, within), "{policy:?}, seed {seed}");
         }
     }
@@ -448,4 +447,33 @@ fn a_host_that_is_late_by_a_lease_costs_the_majority_nothing() {
         }
     }
     assert!(broken.is_empty(), "{}", broken.join("\n"));
+}
+
+/// Its host has the name of one of ours, and a later incarnation. Another host of ours dies and returns meanwhile.
+#[test]
+fn a_stranger_with_the_secret_or_without_costs_nothing() {
+    for has_secret in [true, false] {
+        let mut world = whole(&config(3, Partition::Serve));
+        let incarnation = node(&world, 0).incarnation();
+        world.befall(Fault::Stranger { named: 0, has_secret });
+        world.kill(1);
+        passes(&mut world, 3000);
+        world.start(1, Incarnation::Later);
+        assert_eq!(world.run(world.now + 3000 * MS, is_whole), Ok(true));
+        assert_eq!(node(&world, 0).incarnation(), incarnation);
+        assert_eq!(world.hosts[2].node.as_mut().map(|agent| agent.frames.is_copied()), Some(has_secret));
+    }
+}
+
+#[test]
+fn a_cluster_waits_for_a_foreign_owner_and_a_host_whose_answers_vanish_yields() {
+    let mut world = asleep(&config(3, Partition::Serve));
+    world.befall(Fault::ForeignOwner { ms: 5000 });
+    (0..3).for_each(|host| world.start(host, Incarnation::Later));
+    passes(&mut world, 4900);
+    assert_eq!(owned(&world), [0; 3]);
+    assert_eq!(world.run(world.now + 3000 * MS, is_whole), Ok(true));
+    world.befall(Fault::AnswersVanish { host: 0, ms: 5000 });
+    passes(&mut world, 3000);
+    assert_eq!((owned(&world)[0], owned(&world).iter().sum()), (0, 16));
 }

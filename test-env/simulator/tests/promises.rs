@@ -8,7 +8,7 @@ use onemac_sim::summary::{Series, run_all};
 
 fn series(seeds: u64) -> Series {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    Series { from: 0, seeds, hosts: None, partition: None, mutation: None, threads, enough: 1 }
+    Series { from: 0, seeds, hosts: None, partition: None, admin: false, mutation: None, threads, enough: 1 }
 }
 
 #[test]
@@ -18,8 +18,11 @@ fn two_thousand_runs_break_no_promise() {
     assert_eq!(summary.runs, 2000);
     // The faults are real: many of them, of each kind, and partitions with an owner on either side.
     let counts = summary.counts;
-    assert!(counts.faults.iter().sum::<u64>() > 20_000 && summary.excused.times > 5, "{counts:?}");
-    assert!(counts.faults.iter().all(|&of_a_kind| of_a_kind > 50), "{counts:?}");
+    assert!(counts.faults.values().sum::<u64>() > 20_000 && summary.excused.times > 5, "{counts:?}");
+    assert!(
+        counts.faults.len() == 31 && counts.faults.values().all(|&of_a_kind| of_a_kind > 30),
+        "{counts:?}"
+    );
     // The runs are real in which only one host may notice a fault.
     assert!(counts.judged > 350, "{counts:?}");
 }

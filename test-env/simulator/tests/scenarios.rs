@@ -140,7 +140,7 @@ fn an_answer_to_this_incarnation_may_be_older_than_the_lease() {
     let late = Fault::Link { from: bits(&[3]), to: bits(&[0, 1, 2]), loss: 100, late_ms: 1000, ms: 6916 };
     let plan =
         [at(13_060, cut(&[0, 1, 2], &[3], 9972)), at(15_380, late), at(19_844, cut(&[0, 2, 3], &[1], 8136))];
-    assert_eq!(violations(200, None, &plan, &Config::of_seed(270_198, None, None)), []);
+    assert_eq!(violations(200, None, &plan, &Config::of_faults(270_198, None, None)), []);
 }
 
 /// ns0 and ns1 speak two versions and wait for ns2, which speaks a third one and dies. Of the newer one's reports from then on,
@@ -164,7 +164,7 @@ fn who_waited_for_another_version_says_that_it_is_about_to_serve() {
         at(14_475, cut(&[1, 2, 3, 4], &[0], 3260)),
         at(17_073, cut(&[0, 1, 2, 4], &[3], 7773)),
     ];
-    assert_eq!(run(&Config::of_seed(62_652, None, None), &plan, false).violation, None);
+    assert_eq!(run(&Config::of_faults(62_652, None, None), &plan, false).violation, None);
 }
 
 /// ns3 is alone when its disk fails; then the others come. Its next agent finds the former checkpoint, and cannot write either:

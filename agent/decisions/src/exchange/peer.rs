@@ -24,6 +24,8 @@ pub struct Peer {
     pub body: Option<Body>,
     /// Additions to its reports that the core knows.
     told: Option<More>,
+    /// Whether a body has come since.
+    has_new_body: bool,
     pub partial: Option<Partial>,
     /// Newest heartbeat.
     pub heartbeat: Option<Heartbeat>,
@@ -51,6 +53,7 @@ impl Peer {
             run: None,
             body: None,
             told: None,
+            has_new_body: false,
             partial: None,
             heartbeat: None,
             delivered: true,
@@ -99,7 +102,7 @@ impl Peer {
             self.newest = self.newest.max(stamp);
         }
         self.run = Some(body.run);
-        self.body = Some(body);
+        (self.body, self.has_new_body) = (Some(body), true);
     }
 
     /// Returns the report of the newest heartbeat, if that is believed, its body is there, and the core does not have it.
@@ -113,7 +116,8 @@ impl Peer {
 
     /// Returns the additions to the host's reports, if the core does not know them yet.
     pub fn news_of_more(&mut self) -> Option<More> {
-        let more = extension::of(&self.body.as_ref()?.runs);
+        let body = self.body.as_ref().filter(|_| std::mem::take(&mut self.has_new_body))?;
+        let more = extension::of(&body.runs);
         (self.told.as_ref() != Some(&more)).then(|| self.told.insert(more).clone())
     }
 

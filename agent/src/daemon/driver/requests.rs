@@ -1,17 +1,34 @@
 //! Requests of operators, from the control socket or through another host, and of other agents.
 
-use onemac_core::node::Input;
+use std::collections::HashMap;
+
+use onemac_decisions::agent::Asker;
+use onemac_decisions::refusal::Said;
 
 use super::Driver;
 use crate::clock;
 use crate::control::server::{Answer, Question};
-use crate::daemon::{applied, commands, connection_lists, restart};
-use crate::failure::Failure;
+use crate::daemon::leaving::cost_of_leaving;
+use crate::daemon::restart::{self, Restart};
+use crate::daemon::status::Snapshot;
 use crate::gossip::peer_message::PeerMessage;
-use crate::messages::{AdminCommand, CommandRequest};
+use crate::messages::CommandRequest;
 
 /// Least protocol of hosts that can read the directors' messages about real servers.
 const SPEAKS_OF_SERVERS: u8 = 8;
+
+/// Operators who wait for an answer.
+pub struct Requests {
+    /// Those of commands, by the agent's numbers.
+    commands: HashMap<u64, Answer>,
+    pub restart: Restart,
+}
+
+impl Requests {
+    pub fn new() -> Self {
+        Requests { commands: HashMap::new(), restart: Restart::new() }
+    }
+}
 
 impl Driver {
     pub(super) async fn answer(&mut self, question: Question) {
@@ -20,18 +37,25 @@ impl Driver {
                 let said = self.real_servers.change(&self.context, request);
                 if said.is_ok() {
                     let message = self.real_servers.message();
-                    let peers = self.transports.socket.peers();
-                    peers.values().for_each(|host| self.transports.send(host, &message));
+                    self.agent
+                        .definitions
+                        .peers()
+                        .values()
+                        .for_each(|host| self.transports.send(host, &message));
                 }
                 drop(answer.send(said));
             }
-            Question::Command(request, answer) => self.command(request, answer).await,
+            Question::Command(CommandRequest { host, command }, answer) => {
+                let now = self.now();
+                self.requests.commands.insert(self.agent.command(now, host.as_deref(), command), answer);
+            }
             Question::Reload { meant, answer } => {
-                let result = self.reload(meant).await;
-                drop(answer.send(result));
+                let said = self.reload(meant);
+                self.carry_out().await;
+                drop(answer.send(said));
             }
             Question::Restart(answer) => match self.can_restart() {
-                Ok(()) => self.restart.check(&self.context, answer),
+                Ok(()) => self.requests.restart.check(&self.context, answer),
                 Err(why) => restart::refuse(answer, why),
             },
             Question::Status(to) => drop(to.send(self.snapshot().status())),
@@ -42,113 +66,82 @@ impl Driver {
         }
     }
 
-    /// Carries out an operator's command, or sends it to another host.
-    pub(super) async fn command(&mut self, request: CommandRequest, answer: Answer) {
-        let CommandRequest { host, command } = request;
-        match commands::target(&self.context, &self.agent, host.as_deref(), &command) {
-            Err(why) => drop(answer.send(Err(why))),
-            Ok(host) if host == self.context.host.name => {
-                let result = self.carry_out_command(command).await.map_err(Failure::failed);
-                drop(answer.send(result));
+    /// Passes the outcome of a command to its sender.
+    pub(super) fn reply(&mut self, asker: Asker, said: Said) {
+        match asker {
+            Asker::Host(host, id) => {
+                self.transports
+                    .send(&host, &PeerMessage::Reply { id, result: said.map_err(|why| why.to_string()) });
             }
-            Ok(host) => {
-                self.commands.add(clock::now(), host, command, answer);
-                self.send_commands();
-            }
+            Asker::Operator(id) => match (self.requests.commands.remove(&id), said) {
+                (Some(answer), said) => drop(answer.send(said.map_err(Into::into))),
+                (None, Ok(said)) => {
+                    tracing::info!("a host that was away has got the applied definition: {said}")
+                }
+                (None, Err(why)) => {
+                    tracing::warn!("a host that was away has not taken the applied definition: {why}")
+                }
+            },
         }
     }
 
-    /// Carries out a command on this host; returns a sentence about the outcome, or the reason for a failure.
-    pub(super) async fn carry_out_command(
-        &mut self,
-        command: AdminCommand,
-    ) -> std::result::Result<String, String> {
-        let file = &self.context.file;
-        match &command {
-            AdminCommand::Apply { definition, force } => {
-                applied::replace(file, definition)?;
-                let said = self.reload(*force).await;
-                if said.is_err() {
-                    applied::take_back(&self.context.file, definition)?;
-                }
-                return said.map_err(|error| error.to_string());
-            }
-            AdminCommand::TakeBack { definition } => {
-                applied::take_back(file, definition)?;
-                return self.reload(true).await.map_err(|error| error.to_string());
-            }
-            _ => {}
+    /// Begins to leave, on a signal.
+    pub(super) fn leave(&mut self) {
+        let now = self.now();
+        self.house.systemd.stopping(now, self.context.definition.timing.drain_timeout);
+        if let Some(cost) = cost_of_leaving(&self.agent.definitions, &self.agent.status(now)) {
+            tracing::warn!("{}; to cancel the leave, run `onemac resume`; {}", cost.what, cost.advice);
         }
-        let (input, mut said) = commands::carry_out(&self.context, &self.agent, clock::now(), command)?;
-        if self.systemd.wants_an_end() && matches!(input, Input::Resume { .. }) {
-            // A stop cannot be revoked. A start queued behind it follows at once when this agent ends.
-            said += "; systemd ends this agent all the same when its time is over: run `systemctl start onemac` now, and it \
-                     starts the next one at once";
+        self.agent.leave(now, self.house.systemd.due().is_some());
+    }
+
+    /// Sends all changes of real servers to the host whose turn it is.
+    pub(super) fn tell_next_host(&mut self) {
+        if let Some(host) = self.real_servers.next(self.agent.definitions.peers().into_values().collect()) {
+            self.transports.send(&host, &self.real_servers.message());
         }
-        self.feed(input).await;
-        Ok(said)
     }
 
     /// Sends the other directors the messages that they need without asking.
     pub(super) fn tell_directors(&mut self) {
-        let messages = self.real_servers.messages();
-        if messages.is_empty() {
-            return;
-        }
-        let peers = self.transports.socket.peers();
-        for host in peers.values().filter(|host| self.agent.speaks(host) >= SPEAKS_OF_SERVERS) {
-            messages.iter().for_each(|message| self.transports.send(host, message));
-        }
-    }
-
-    /// Fails with a sentence if this host accepts such a command only from its own operator.
-    fn allows(&self, command: &AdminCommand) -> std::result::Result<(), String> {
-        let AdminCommand::Apply { definition, .. } = command else { return Ok(()) };
-        let name = self.context.file.display().to_string();
-        let theirs = onemac_definition::parse(&name, definition).map_err(|error| error.to_string())?;
-        applied::ensure_no_new_commands(&self.context.definition, &theirs)
-    }
-
-    pub(super) fn send_commands(&mut self) {
-        for (host, message) in self.commands.retry(clock::now()) {
-            self.transports.send(&host, &message);
+        for message in self.real_servers.messages() {
+            let peers = self.agent.definitions.peers().into_values();
+            let directors = peers.filter(|host| self.agent.speaks(host) >= SPEAKS_OF_SERVERS);
+            directors.for_each(|host| self.transports.send(&host, &message));
         }
     }
 
     /// Handles a message of another host that is no report.
-    pub(super) async fn take_peer_message(&mut self, from: String, message: PeerMessage) {
+    pub(super) fn take_peer_message(&mut self, from: String, message: PeerMessage) {
+        let now = self.now();
         match message {
-            PeerMessage::Command { command, .. } if !self.commands.is_awaited(clock::now()) => {
-                tracing::debug!(
-                    "{from} has passed on an operator's command while this agent stood still: {command}; it is too late"
-                );
-            }
             PeerMessage::Command { id, command } => {
-                tracing::info!("{from} passes on an operator's command: {command}");
-                let result = match self.allows(&command) {
-                    Ok(()) => self.carry_out_command(command).await,
-                    Err(why) => Err(why),
-                };
-                self.transports.send(&from, &PeerMessage::Reply { id, result });
+                let told = format!("{from} passes on an operator's command: {command}");
+                match self.agent.take_command(now, from, id, command) {
+                    true => tracing::info!("{told}"),
+                    false => tracing::debug!("{told}; it is too late, for this agent stood still"),
+                }
             }
+            PeerMessage::Reply { id, result } => self.agent.take_reply(&from, id, result),
             PeerMessage::Astray(astray) => self.real_servers.astray(astray),
             PeerMessage::Shares(shares) => self.real_servers.shares(&from, shares),
             PeerMessage::RealServers(changes) => self.real_servers.heard(&from, changes),
-            PeerMessage::Reply { id, result } => self.commands.replied(id, result),
             PeerMessage::ListConnections { round, slices } => {
-                if self.lists.request(&self.agent, clock::now(), from, round, slices) {
-                    self.scanner.hurry();
+                if self.connections.lists.request(&self.agent, now, from, round, slices) {
+                    self.connections.scanner.hurry();
                 }
             }
             PeerMessage::Connections(list) => {
-                let slice_of =
-                    |service: &str, client, port| self.context.slice_of(service, client, Some(port));
-                if let Some(input) =
-                    connection_lists::listed(&mut self.lists, &self.agent, from, list, slice_of)
-                {
-                    self.feed(input).await;
+                if let Some(input) = self.connections.listed(&self.context, &self.agent, from, list) {
+                    self.handle(input);
                 }
             }
         }
+    }
+
+    pub(super) fn snapshot(&self) -> Snapshot<'_> {
+        let Driver { agent, context, path, transports, probes, checks, real_servers, house, .. } = self;
+        let (now, scanner, xdp) = (clock::now(), &self.connections.scanner, self.kernel.xdp());
+        Snapshot { now, context, agent, transports, scanner, checks, real_servers, house, probes, path, xdp }
     }
 }

@@ -6,9 +6,10 @@ use std::time::Duration;
 use onemac_core::node::{HoldReason, HostStatus, Status as CoreStatus};
 use onemac_core::report::HostState;
 use onemac_core::service::Ineligible;
+use onemac_decisions::definitions::differing;
 
 use super::{Snapshot, spared};
-use crate::daemon::{event_log, sections};
+use crate::daemon::event_log;
 use crate::messages::{About, Problem, UNTRIED};
 use crate::setup;
 
@@ -45,7 +46,7 @@ impl Snapshot<'_> {
     fn differs(&self, hosts: &[String]) -> String {
         let theirs = hosts
             .iter()
-            .flat_map(|host| sections::differing(&self.agent.keys, &self.agent.more_of(host).keys));
+            .flat_map(|host| differing(&self.agent.definitions.named().keys, &self.agent.more_of(host).keys));
         let keys: BTreeSet<&str> = theirs.collect();
         match keys.is_empty() {
             true => String::new(),
@@ -74,8 +75,8 @@ impl Snapshot<'_> {
         if let Some(hold) = &core.hold {
             let (what, advice) = event_log::explain(hold);
             match hold {
-                HoldReason::NoLink if !self.carrier => told.add(
-                    Some(format!("{} has no carrier, so this host serves nobody", self.device)),
+                HoldReason::NoLink if !self.path.carrier => told.add(
+                    Some(format!("{} has no carrier, so this host serves nobody", self.path.name)),
                     "check the cable, the switch port and the bond; this host rejoins by itself",
                 ),
                 HoldReason::Deaf => told.add(Some(self.deaf()), &advice),
@@ -178,7 +179,7 @@ impl Snapshot<'_> {
         );
         // Frames on the service wire are as frequent as heartbeats; a hundred missing ones are no accident.
         let long = self.context.definition.timing.heartbeat * 100;
-        let judge = serves && self.now.since(self.started) > long;
+        let judge = serves && self.now.since(self.agent.started) > long;
         let seen = |h: &HostStatus| self.agent.exchange.frame_heard(&h.name);
         let silent = |h: &HostStatus| seen(h).is_none_or(|at| self.now.since(at) > long);
         let device = &self.context.host.interface;
@@ -227,9 +228,10 @@ impl Snapshot<'_> {
         let with = names(&mut others().filter(|h| h.alive && computes_otherwise(h)));
         let with = with.unwrap_or_else(|| "everyone".into());
         told.add(
-            (serves && !core.agreed && self.now.since(self.last_agreed) > self.expiry() * SETTLES).then(
-                || format!("no agreement on the view with {with}: this host takes over no slice until then"),
-            ),
+            (serves && !core.agreed && self.now.since(self.agent.last_agreed) > self.expiry() * SETTLES)
+                .then(|| {
+                    format!("no agreement on the view with {with}: this host takes over no slice until then")
+                }),
             "compare `onemac status` on those hosts",
         );
         for h in core.hosts.iter().filter(|h| h.alive) {
@@ -325,12 +327,12 @@ impl Snapshot<'_> {
     }
 
     fn deaf(&self) -> String {
-        let since = self.frame_heard.map_or("since this agent started".into(), |at| {
+        let since = self.transports.frame_watch.heard().map_or("since this agent started".into(), |at| {
             format!("for {} s", self.now.since(at).as_millis().div_ceil(1000))
         });
         format!(
             "this host hears nothing: no frame of another machine has come in by {} {since}, so it serves nobody",
-            self.device
+            self.path.name
         )
     }
 }

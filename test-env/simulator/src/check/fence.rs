@@ -6,7 +6,7 @@ use crate::world::{Violation, World};
 pub(super) fn check(world: &World, i: usize) -> Result<(), Violation> {
     let host = &world.hosts[i];
     let bound = host.last_sent + world.config.timing.lease;
-    if world.hosts.len() == 1 || host.kernel.holds.accepted.is_empty() || host.kernel.lease_until <= bound {
+    if host.kernel.holds.accepted.is_empty() || host.kernel.lease_until <= bound {
         return Ok(());
     }
     let over = host.kernel.lease_until.since(bound).as_millis();

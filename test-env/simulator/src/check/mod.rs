@@ -5,6 +5,7 @@ mod fence;
 mod majority;
 mod owners;
 mod resets;
+mod served;
 mod share;
 
 use onemac_core::node::Event as Decision;
@@ -23,6 +24,7 @@ pub struct Checks {
     owners: Owners,
     majority: majority::Majority,
     share: share::Share,
+    served: served::Served,
     found: Option<Violation>,
 }
 
@@ -33,7 +35,7 @@ impl Checks {
             owners: Owners::new(config, plan.iter().any(|p| p.fault.can_part())),
             majority: majority::Majority::new(config),
             share: share::Share::new(config, plan),
-            found: None,
+            ..Checks::default()
         }
     }
 }
@@ -55,7 +57,10 @@ impl Observer for Checks {
         let hosts = match moved {
             Moved::Nothing => return Ok(()),
             Moved::Kernel(host) => host..host + 1,
-            Moved::Time => 0..world.hosts.len(),
+            Moved::Time => {
+                self.served.check(world)?;
+                0..world.hosts.len()
+            }
         };
         for host in hosts {
             fence::check(world, host)?;
@@ -67,6 +72,7 @@ impl Observer for Checks {
 
     fn stirs(&mut self, world: &World) {
         self.share.stirs(world);
+        self.served.stirs(world.now);
     }
 
     fn heals(&mut self) -> bool {

@@ -10,7 +10,7 @@ use onemac_core::node::{Event as Decision, Partition};
 use onemac_core::report::HostState;
 
 use crate::clock::{At, MS, nanos};
-use crate::config::{Config, slowest};
+use crate::config::{Config, Kind, slowest};
 use crate::fault::{Fault, Hosts, Planned};
 use crate::mask::Mask;
 use crate::name::name;
@@ -65,7 +65,7 @@ impl Share {
         let silences = config.partition == Partition::Majority && some_leave;
         let of = match plan {
             [] => Of::None,
-            _ if silences || are_heaped(config, plan) => Of::None,
+            _ if silences || config.kind == Kind::Admin || are_heaped(config, plan) => Of::None,
             _ if plan.iter().all(|p| p.fault.is_order()) => Of::Operator,
             _ if culprits.count_ones() == 1 => Of::Lone(culprits.trailing_zeros() as usize),
             _ => Of::None,
@@ -83,7 +83,7 @@ impl Share {
         let is_settled =
             |host: &Host| host.node.as_ref().is_none_or(|node| node.is_settled()) && !host.kernel.is_behind();
         self.moves_meet = !world.hosts.iter().all(is_settled);
-        if self.of != Of::None && world.counts.faults.iter().sum::<u64>() == 0 && is_whole(world) {
+        if self.of != Of::None && world.counts.faults.is_empty() && is_whole(world) {
             self.armed = true;
             self.first = self.of_lone().map(|lone| touched(world, lone)).unwrap_or_default();
             self.whole = (1 << world.hosts.len()) - 1;
@@ -170,7 +170,10 @@ impl Share {
         let touches = self.of_lone().map(|lone| touched(world, lone)).unwrap_or_default();
         self.lone = self.lone.minus(&served).or(&touches.and(&served)).or(&self.first);
         // A host learns only from others that clients do not reach it.
-        let is_unreached = |lone: usize| world.hosts[lone].unreached + world.hosts[lone].unreached6 > 0;
+        let is_unreached = |lone: usize| {
+            let h = &world.hosts[lone];
+            h.unreached + h.unreached6 > 0 || h.answers_vanish.is_some()
+        };
         let blind = world.blind_after() + slowest(world.config.timing.heartbeat * 12);
         let bound = if self.of_lone().is_some_and(is_unreached) { self.bound.max(blind) } else { self.bound };
         let mut could_be_served = None;

@@ -1,11 +1,12 @@
 //! Plans of faults, derived from a seed.
 //!
-//! There are three kinds of runs, see [`Kind`].
+//! There are four kinds of runs, see [`Kind`].
 
 use super::{AdminCommand, Fault, Hosts, Incarnation, Planned};
 use crate::clock::{At, MS, nanos};
 use crate::config::{Config, Kind};
 use crate::dice::Dice;
+use crate::files::ODD;
 use crate::network::Damage;
 
 /// Dice and rules by which a plan is made.
@@ -22,6 +23,7 @@ pub fn plan(config: &Config) -> Vec<Planned> {
         Kind::Wild => &WILD,
         Kind::Lone(_) => &LONE,
         Kind::Operator => &OPERATOR,
+        Kind::Admin => &ADMIN,
     };
     let families = loop {
         let some = dice.roll(1 << all.len());
@@ -39,8 +41,11 @@ pub fn plan(config: &Config) -> Vec<Planned> {
         let family = dealer.dice.pick(&families);
         family(&mut dealer, at);
     }
-    dealer.illnesses();
-    dealer.blindness();
+    if config.kind != Kind::Admin {
+        dealer.illnesses();
+        dealer.blindness();
+        dealer.outsiders();
+    }
     dealer.plan.sort_by_key(|p| p.at);
     dealer.plan
 }
@@ -89,6 +94,9 @@ const LONE: [Family; 16] = [
 
 const OPERATOR: [Family; 4] = [Dealer::leave, Dealer::commands, Dealer::reload, Dealer::restart];
 
+const ADMIN: [Family; 6] =
+    [Dealer::commands, Dealer::restart, Dealer::files, Dealer::files, Dealer::apply, Dealer::stop_and_start];
+
 impl Dealer {
     fn add(&mut self, at: At, fault: Fault) {
         self.plan.push(Planned { at, fault });
@@ -101,7 +109,7 @@ impl Dealer {
     fn host(&mut self) -> usize {
         match self.config.kind {
             Kind::Lone(host) => host,
-            Kind::Wild | Kind::Operator => self.dice.roll(self.config.hosts as u64) as usize,
+            Kind::Wild | Kind::Operator | Kind::Admin => self.dice.roll(self.config.hosts as u64) as usize,
         }
     }
 
@@ -360,13 +368,73 @@ impl Dealer {
         let from = self.config.quiet_ms();
         let at = (from + self.dice.roll(self.config.trouble_ms - from)) * MS;
         let (host, ms) = (self.host(), self.while_ms() * 2);
-        let fault = match self.dice.roll(3) {
+        let fault = match self.dice.roll(4) {
             0 => Fault::Unreached { host, ms, by_nobody: false },
             1 => Fault::HalfDeaf { host, ms },
+            // Only a router can tell a host that its answers vanish.
+            2 if self.config.router => Fault::AnswersVanish { host, ms: ms * 2 },
             _ => Fault::Muffled { host, ms },
         };
         self.add(at, fault);
         std::mem::swap(&mut self.dice, &mut dice);
+    }
+
+    /// Plans machines outside the cluster in every second run, with dice of their own.
+    fn outsiders(&mut self) {
+        let mut dice = Dice::new(self.config.seed, 11);
+        let from = self.config.quiet_ms();
+        let at = if dice.chance(300) { from } else { from + dice.roll(self.config.trouble_ms - from) } * MS;
+        match dice.roll(6) {
+            0 => self.add(at, Fault::ForeignOwner { ms: dice.between(1, self.lease_ms() * 6) }),
+            roll @ (1 | 2) => {
+                self.add(
+                    at,
+                    Fault::Stranger {
+                        named: dice.roll(self.config.hosts as u64) as usize,
+                        has_secret: roll == 1,
+                    },
+                );
+            }
+            _ => {}
+        }
+    }
+
+    /// Plans a file for some hosts, with a reload or without.
+    fn files(&mut self, at: At) {
+        let (definition, gets_it) = (self.dice.roll(ODD.into()) as u8, self.dice.pick(&[300, 700, 1000]));
+        let (gap, reloads) = (self.dice.pick(&[1, 20, self.lease_ms()]) * MS, self.dice.chance(700));
+        for host in 0..self.config.hosts {
+            let at = at + self.dice.roll(gap);
+            if self.dice.chance(gets_it) {
+                self.add(
+                    at,
+                    if reloads {
+                        Fault::Stage { host, definition }
+                    } else {
+                        Fault::Edit { host, definition }
+                    },
+                );
+            }
+        }
+    }
+
+    fn apply(&mut self, at: At) {
+        let (host, definition) = (self.host(), self.dice.roll(ODD.into()) as u8);
+        self.add(at, Fault::Apply { host, definition });
+    }
+
+    /// Plans a stop or a death of one agent or of all, and mostly their return: in the same boot, or in the next one.
+    fn stop_and_start(&mut self, at: At) {
+        let (one, all, in_order) = (self.host(), self.dice.chance(300), self.dice.chance(600));
+        for host in (0..self.config.hosts).filter(|host| all || *host == one) {
+            let at = at + self.dice.roll(50) * MS;
+            self.add(at, if in_order { Fault::Leave { host } } else { Fault::Kill { host } });
+            let (at, incarnation) =
+                (at + self.while_ms() * MS, self.dice.pick(&[Incarnation::Same, Incarnation::Later]));
+            if self.dice.chance(850) {
+                self.add(at, Fault::Start { host, incarnation });
+            }
+        }
     }
 
     fn restart(&mut self, at: At) {

@@ -1,23 +1,12 @@
 //! The beginning and the end of faults.
 
-use onemac_core::node::{Input, Node, Sources, Staged};
-use onemac_core::view::Cluster;
+use onemac_core::node::{Input, Node};
 
-use super::host::follow;
 use super::{Event, World};
 use crate::clock::MS;
-use crate::dice::Dice;
-use crate::fault::{AdminCommand, Fault, Hosts, Incarnation, Planned};
+use crate::fault::{Fault, Hosts, Incarnation, Planned};
 use crate::name::name;
-use crate::network::Trouble;
-
-fn input_of(command: AdminCommand) -> Input {
-    match command {
-        AdminCommand::Drain => Input::Drain { service: None },
-        AdminCommand::Resume => Input::Resume { service: None },
-        AdminCommand::Weight(weight) => Input::Weight(weight),
-    }
-}
+use crate::network::Damage;
 
 impl World {
     /// Lets a fault happen now, outside the plan.
@@ -28,9 +17,9 @@ impl World {
 
     pub(super) fn fault(&mut self, i: usize) {
         let fault = self.plan[i].fault.clone();
-        self.tell(|| format!("FAULT: {fault}"));
+        self.tell(|| format!("FAULT: {fault:?}"));
         self.show(|observer, world| observer.stirs(world));
-        self.counts.faults[fault.kind()] += 1;
+        *self.counts.faults.entry(fault.kind()).or_default() += 1;
         if fault.lasts_ms() > 0 {
             self.at(self.now + fault.lasts_ms() * MS, Event::Mend(i));
         }
@@ -38,14 +27,10 @@ impl World {
             Fault::Kill { host } => self.agent_dies(host),
             Fault::Start { host, incarnation } => self.start(host, incarnation),
             Fault::Leave { host } => self.operator(host, Input::Leave),
-            Fault::Command { host, command } => self.operator(host, input_of(command)),
+            Fault::Command { host, command } => self.command(host, command),
             Fault::Ill { host, service, .. } => self.ill(host, service, true),
             Fault::Pause { host, ms, kernel_goes_on } => self.pause(host, ms, kernel_goes_on),
-            Fault::Cut { from, to, .. } => self.link(from, to, Trouble::Cut, true),
-            Fault::Link { from, to, loss, late_ms, .. } => {
-                self.link(from, to, Trouble::Poor(loss, late_ms), true);
-            }
-            Fault::Narrow { from, to, bytes, .. } => self.link(from, to, Trouble::Narrow(bytes), true),
+            Fault::Cut { .. } | Fault::Link { .. } | Fault::Narrow { .. } => self.link(&fault, true),
             Fault::Weather { loss, doubles, slow_ms } => {
                 (self.network.loss, self.network.doubles) = (loss, doubles);
                 self.network.slow_us = slow_ms * 1000;
@@ -81,7 +66,12 @@ impl World {
                     h.checkpoint = None;
                 }
             }
-            Fault::Stage { host, definition } => self.stage(host, definition),
+            Fault::AnswersVanish { host, .. } => self.hosts[host].answers_vanish = Some(self.now),
+            Fault::Edit { host, definition } => self.hosts[host].file = definition,
+            Fault::Stage { host, definition } => self.stage(host, definition, false),
+            Fault::Apply { host, definition } => self.apply(host, definition),
+            Fault::Stranger { named, has_secret } => self.stranger_starts(named, has_secret),
+            Fault::ForeignOwner { .. } => self.foreign_owners += 1,
             Fault::Upgrade { host } => self.upgrade(host),
             Fault::Restart { host } => {
                 let agent = self.hosts[host].agent;
@@ -93,12 +83,9 @@ impl World {
     /// Ends a fault with a limited duration.
     pub(super) fn mend(&mut self, i: usize) {
         self.show(|observer, world| observer.stirs(world));
-        match self.plan[i].fault {
-            Fault::Cut { from, to, .. } => self.link(from, to, Trouble::Cut, false),
-            Fault::Link { from, to, loss, late_ms, .. } => {
-                self.link(from, to, Trouble::Poor(loss, late_ms), false);
-            }
-            Fault::Narrow { from, to, bytes, .. } => self.link(from, to, Trouble::Narrow(bytes), false),
+        let fault = self.plan[i].fault.clone();
+        match fault {
+            Fault::Cut { .. } | Fault::Link { .. } | Fault::Narrow { .. } => self.link(&fault, false),
             Fault::Port { host, .. } => self.hosts[host].port = Default::default(),
             Fault::Unplug { host, gossip_too, .. } => self.plug(host, true, gossip_too),
             Fault::Ill { host, service, .. } => self.ill(host, service, false),
@@ -110,11 +97,11 @@ impl World {
             }
             Fault::HalfDeaf { host, .. } => self.hosts[host].unreached6 -= 1,
             Fault::Muffled { host, .. } => self.hosts[host].muffled -= 1,
+            Fault::AnswersVanish { host, .. } => self.hosts[host].answers_vanish = None,
+            Fault::ForeignOwner { .. } => self.foreign_owners -= 1,
             _ => {}
         }
-        let fault = &self.plan[i].fault;
-        let line = format!("the end of: {fault}");
-        self.tell(|| line);
+        self.tell(|| format!("the end of: {fault:?}"));
     }
 
     /// Gives an agent an operator's command; a stopped one does not get it.
@@ -152,7 +139,14 @@ impl World {
         }
     }
 
-    fn link(&mut self, from: Hosts, to: Hosts, trouble: Trouble, begins: bool) {
+    fn link(&mut self, fault: &Fault, begins: bool) {
+        let none = Damage::default();
+        let (from, to, trouble) = match *fault {
+            Fault::Cut { from, to, .. } => (from, to, Damage { loss: 1000, ..none }),
+            Fault::Link { from, to, loss, late_ms, .. } => (from, to, Damage { loss, late_ms, ..none }),
+            Fault::Narrow { from, to, bytes, .. } => (from, to, Damage { largest: bytes, ..none }),
+            _ => return,
+        };
         let all = self.config.hosts;
         let is_in = |hosts: Hosts, i: usize| hosts & (1 << i) != 0;
         for a in (0..all).filter(|&a| is_in(from, a)) {
@@ -175,29 +169,6 @@ impl World {
         }
     }
 
-    /// Returns a definition: the first, or one with other weights.
-    pub(super) fn definition(&self, number: u8) -> Cluster {
-        let mut cluster = self.first.clone();
-        if number > 0 {
-            cluster.definition.0[1] = number;
-            let mut dice = Dice::new(self.config.seed, 100 + u64::from(number));
-            for weight in cluster.hosts.values_mut().skip(1) {
-                *weight = if dice.chance(500) { dice.roll(4) as u8 } else { *weight };
-            }
-        }
-        cluster
-    }
-
-    fn stage(&mut self, host: usize, definition: u8) {
-        if self.hosts[host].restarting {
-            return;
-        }
-        self.hosts[host].file = definition;
-        let (cluster, follow) = (self.definition(definition), follow(&self.config));
-        let staged = Staged { cluster, follow, sources: Sources::new() };
-        self.operator(host, Input::Stage(Box::new(staged)));
-    }
-
     /// Ends the agent, and starts one of the next version.
     fn upgrade(&mut self, host: usize) {
         self.agent_dies(host);
@@ -206,20 +177,17 @@ impl World {
         self.start(host, Incarnation::Later);
     }
 
-    /// Makes the newest definition of any host the one that all should have.
-    pub fn settle_definition(&mut self) {
-        let newest = self.hosts.iter().map(|h| h.file).max().unwrap_or_default();
-        self.cluster = self.definition(newest);
-    }
-
     /// Ends all faults: links, kernels, pauses. Agents with another definition get the right one, those about to leave are ended,
     /// and those that do not run are started if `start` says so.
     pub fn heal(&mut self, start: impl Fn(usize) -> bool) {
         self.tell(|| "everything heals".into());
+        self.show(|observer, world| observer.stirs(world));
         self.counts.judged += u64::from(self.observer.heals());
         // A host that is left alone may take silence for deafness, until clients' frames come.
         self.config.frames_every_ms = 100;
         self.network.mend();
+        // A stranger stays: it must not matter.
+        self.foreign_owners = 0;
         self.plan.clear();
         // A datagram that is still on its way after two heartbeats belongs to the faults.
         let late = self.now + 2 * self.config.timing.heartbeat.as_nanos() as u64;
@@ -229,7 +197,7 @@ impl World {
             _ => true,
         });
         self.at(self.now, Event::Client);
-        let newest = self.hosts.iter().map(|h| h.file).max().unwrap_or_default();
+        let newest = self.newest_file();
         let version = self.hosts.iter().map(|h| h.version).max().unwrap_or_default();
         for host in 0..self.config.hosts {
             self.heal_host(host);
@@ -249,7 +217,7 @@ impl World {
         h.no_checkpoint_until = 0;
         let busy = !h.kernel.queue.is_empty();
         (h.deaf, h.mute, h.unreached, h.off_the_wire, h.plugs) = (0, 0, 0, 0, 0);
-        (h.unreached6, h.muffled) = (0, 0);
+        (h.unreached6, h.muffled, h.answers_vanish) = (0, 0, None);
         h.port = Default::default();
         h.unplugged = false;
         h.ill.fill(0);
@@ -269,11 +237,11 @@ impl World {
     /// Does the work of an operator who restores the normal state of a host.
     fn put_right(&mut self, host: usize, definition: u8, version: u8) {
         let weight = self.cluster.hosts[&name(host)];
+        self.hosts[host].file = definition;
+        self.stage(host, definition, true);
         if !self.hosts[host].is_leaving() {
             self.operator(host, Input::Resume { service: None });
         }
-        self.hosts[host].file = definition;
-        self.stage(host, definition);
         self.operator(host, Input::Weight(weight));
         let h = &mut self.hosts[host];
         h.checkpoint = None;

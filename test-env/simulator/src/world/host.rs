@@ -2,44 +2,45 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use onemac_core::connection_lists::ConnectionLists;
-use onemac_core::node::{Checkpoint, Follow, Input, Node, Start};
+use onemac_core::node::{Checkpoint, Input, Node, Start};
 use onemac_core::report::{HostState, Report, Stamp};
 use onemac_core::sight::Sight;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
-use onemac_decisions::exchange::Exchange;
+use onemac_decisions::definitions::{Definitions, Kept, Named};
+use onemac_decisions::frames::Frames;
 use onemac_decisions::message::VERSION;
+use onemac_decisions::operator::Decided;
+use onemac_definition::Definition;
 
 use super::probes::Seen;
 use super::{Event, Moved, World};
 use crate::clock::{At, Clock, MS, nanos};
-use crate::config::{Config, slowest};
+use crate::config::slowest;
 use crate::dice::Dice;
 use crate::fault::Incarnation;
+use crate::files::{ODD, SECRET};
 use crate::kernel::{Holds, Kernel, Work};
 use crate::mask::Mask;
 use crate::name::name;
 use crate::network::{Damage, Datagram, Newest};
 
-/// Time for connections to end, longer than any run.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time after which a failed attempt to write a checkpoint is repeated.
 const KEEP_AGAIN: At = 1000 * MS;
 
-/// Returns the services whose connections are followed. Every third run has one with sessions.
-pub(super) fn follow(config: &Config) -> Follow {
-    let names = || config.services.iter().map(|s| s.name.clone());
-    Follow {
-        services: names().collect(),
-        sessions: names().skip(1).filter(|_| config.seed.is_multiple_of(3)).collect(),
-        drain_timeout: DRAIN_TIMEOUT,
-    }
+/// The files that an agent leaves in its run directory, besides the checkpoint.
+#[derive(Default)]
+struct RunFiles {
+    /// Definition in force, unless the agent has removed all that it had made.
+    in_force: Option<Named>,
+    kept: Kept,
+    decided: Decided,
 }
 
 /// State of a host. The agent's part is lost when it dies.
+#[derive(Default)]
 pub struct Host {
     /// Clock of the host.
     pub clock: Clock,
@@ -69,6 +70,13 @@ pub struct Host {
     pub unreached6: u32,
     /// Number of faults because of which the host's delivery probes reach no other host.
     pub muffled: u32,
+    /// Time since which the host's answers to clients vanish.
+    pub answers_vanish: Option<At>,
+    /// Whether the agent knows of a machine that answers for the shared address.
+    pub(super) is_answered: bool,
+    /// Hosts that the agent's socket does not know: no datagram goes there, and none from there is read.
+    pub(super) unknown: Vec<usize>,
+    run_files: RunFiles,
     /// Time of the last delivery probe from each host.
     pub(super) seen: Seen,
     /// Last report to the agent about received probes.
@@ -93,7 +101,9 @@ pub struct Host {
     /// Whether the agent runs with another definition than the cluster's.
     pub other_definition: bool,
     pub(super) wake: Option<At>,
-    /// Datagrams that arrived while the agent was stopped.
+    /// Time until which frames wait to be read together.
+    pub(super) rests_until: At,
+    /// Packets that wait for the agent.
     pub(super) socket: Vec<Datagram>,
     /// The kernel's answers, and a frame if one came, while the agent was stopped.
     pub(super) answers: Vec<Input>,
@@ -129,46 +139,9 @@ impl Host {
         Host {
             clock: Clock { origin, fast_ppm },
             kernel: Kernel { late: dice.roll(11) * MS, slow_ms: 3, ..Kernel::default() },
-            node: None,
-            agent: 0,
-            began: 0,
-            emptied: false,
-            paused_until: 0,
-            last_sent: Time(0),
-            deaf: 0,
-            mute: 0,
-            unreached: 0,
-            off_the_wire: 0,
-            unreached6: 0,
-            muffled: 0,
-            seen: Seen::new(),
-            sight: Sight::default(),
-            ill: Vec::new(),
-            unplugged: false,
-            plugs: 0,
-            frames_from: 0,
-            no_checkpoint_until: 0,
-            forgetful: false,
-            file: 0,
-            restarting: false,
-            version: VERSION,
-            other_definition: false,
-            wake: None,
-            socket: Vec::new(),
-            answers: Vec::new(),
             kernel_goes_on: true,
-            kernel_turn: 0,
-            checkpoint: None,
-            agents: BTreeMap::new(),
-            port: Default::default(),
-            ask_from: 0,
-            said: BTreeMap::new(),
-            given: BTreeMap::new(),
-            lists: ConnectionLists::new(usize::MAX),
-            gone: BTreeSet::new(),
-            orphaned: Mask::default(),
-            deaths_known_since: 0,
-            greatest_incarnation: 0,
+            version: VERSION,
+            ..Host::default()
         }
     }
 
@@ -179,7 +152,7 @@ impl Host {
 
     /// Whether some clients do not reach the host, or its answers do not arrive.
     pub fn is_useless(&self) -> bool {
-        !self.is_reached() || self.unreached6 > 0 || self.mute > 0
+        !self.is_reached() || self.unreached6 > 0 || self.mute > 0 || self.answers_vanish.is_some()
     }
 
     /// Whether the agent is handing its slices over.
@@ -199,12 +172,18 @@ impl World {
         if self.hosts[host].node.is_some() {
             return;
         }
+        let file = self.file(if kind == Incarnation::OtherDefinition { ODD } else { self.hosts[host].file });
+        let run_files = std::mem::take(&mut self.hosts[host].run_files);
+        let RunFiles { in_force, kept, decided } =
+            if kind == Incarnation::Same { run_files } else { RunFiles::default() };
+        // After a kill the definition in force goes on, and the file is read as by a reload.
+        let in_force =
+            in_force.filter(|_| !self.hosts[host].other_definition).unwrap_or_else(|| file.clone());
+        let Some(me) = in_force.definition.host(&name(host)).cloned() else { return };
+        let unread = Some(file).filter(|file| file.whole != in_force.whole);
+        let definitions = Definitions::new(in_force, SECRET, me, String::new(), kept);
         self.tell(|| format!("{} starts", name(host)));
         self.kernel_finishes(host);
-        let mut cluster = self.definition(self.hosts[host].file);
-        if kind == Incarnation::OtherDefinition {
-            cluster.definition.0[0] = 9;
-        }
         if kind != Incarnation::Same {
             self.observer.ends(host);
         }
@@ -223,12 +202,6 @@ impl World {
         let now = h.clock.read(self.now);
         let c = &self.config;
         let start = Start {
-            host: name(host),
-            mac: [0; 6],
-            cluster,
-            timing: c.timing,
-            partition: c.partition,
-            follow: follow(c),
             incarnation,
             leftover: h.kernel.holds.told.clone(),
             lease_until: Some(h.kernel.lease_until),
@@ -237,16 +210,13 @@ impl World {
                 .checkpoint
                 .take()
                 .filter(|_| kind == Incarnation::Same && self.now >= h.no_checkpoint_until),
+            ..definitions.start()
         };
         let mut node = Node::start(start, now);
         if let Some(rule) = c.mutation {
             node.break_rule(rule);
         }
         let run = ((host as u64) << 32 | h.agent).to_le_bytes();
-        let mut exchange = Exchange::new(&name(host), run, c.timing.heartbeat, now);
-        exchange.set_hosts((0..c.hosts).map(name), c.timing.heartbeat);
-        exchange.set_own_network(c.own_network);
-        exchange.set_version(h.version);
         h.emptied = node.state() != HostState::Joining;
         let goes_on = h.emptied;
         // An agent that continues an incarnation knows the deaths that its predecessor recorded.
@@ -255,12 +225,16 @@ impl World {
         }
         h.gone.clear();
         h.deaths_known_since = self.now;
-        let mut agent = Agent::new(node, exchange, Vec::new());
+        let frames = Frames::new(&definitions.in_force().cluster, &[SECRET], [0; 6]);
+        let mut agent = Agent::new(now, node, definitions, frames, run);
+        agent.exchange.set_own_network(c.own_network);
+        agent.exchange.set_version(h.version);
+        agent.begin(now, Some(h.kernel.lease_until), decided);
         if c.is_earlier_release(host) {
             agent.set_plain();
         }
         h.node = Some(agent);
-        h.sight = Sight::default();
+        (h.sight, h.is_answered) = (Sight::default(), false);
         h.other_definition = kind == Incarnation::OtherDefinition;
         h.wake = None;
         h.frames_from = 0;
@@ -270,7 +244,12 @@ impl World {
             true => self.knowledge.runs(host, self.now, takes),
             false => self.knowledge.starts(host, version, self.now, takes),
         }
+        self.follow_peers(host);
+        self.ask_for_address(host);
         self.follow_up(host);
+        if let Some(file) = unread {
+            self.reload(host, &file.definition, false);
+        }
         if self.hosts[host].unplugged {
             self.feed(host, Input::Link { up: false });
         }
@@ -282,33 +261,38 @@ impl World {
 
     /// Kills the agent; of its requests to the kernel, only the first may still be carried out.
     pub(super) fn agent_dies(&mut self, host: usize) {
-        let h = &mut self.hosts[host];
-        let Some(node) = h.node.take() else { return };
-        h.greatest_incarnation = h.greatest_incarnation.max(node.incarnation());
-        self.knowledge.stops(host, self.now);
-        let in_kernel = usize::from(self.dice.chance(500));
-        h.kernel.queue.truncate(in_kernel);
-        h.kernel_goes_on = true;
-        h.paused_until = 0;
-        h.wake = None;
-        h.socket.clear();
-        h.answers.clear();
-        h.given.clear();
-        h.lists = ConnectionLists::new(usize::MAX);
+        if self.agent_goes(host).is_some() {
+            let h = &mut self.hosts[host];
+            h.kernel.queue.truncate(usize::from(self.dice.chance(500)));
+            (h.kernel_goes_on, h.paused_until) = (true, 0);
+        }
     }
 
-    /// Ends the agent in order, with everything that it has made.
+    /// Ends the agent in order, with everything that it has made. The last host leaves its kernel to the lease.
     pub(super) fn agent_ends(&mut self, host: usize) {
         self.tell(|| format!("{} ends", name(host)));
         self.observer.ends(host);
+        let Some(agent) = self.agent_goes(host) else { return };
         let h = &mut self.hosts[host];
-        let Some(node) = h.node.take() else { return };
-        h.greatest_incarnation = h.greatest_incarnation.max(node.incarnation());
-        self.knowledge.stops(host, self.now);
-        h.wake = None;
+        h.checkpoint = agent.left_behind().filter(|_| agent.lease_until > Some(h.clock.read(self.now)));
+        if h.checkpoint.is_none() {
+            h.run_files.in_force = None;
+            self.ask_kernel(host, Work::Clear);
+        }
+    }
+
+    fn agent_goes(&mut self, host: usize) -> Option<Agent> {
+        let h = &mut self.hosts[host];
+        let agent = h.node.take()?;
+        h.greatest_incarnation = h.greatest_incarnation.max(agent.incarnation());
+        let in_force = Some(agent.definitions.named().clone());
+        h.run_files = RunFiles { in_force, kept: agent.definitions.kept().clone(), decided: agent.decided() };
+        (h.wake, h.lists) = (None, ConnectionLists::default());
+        h.socket.clear();
+        h.answers.clear();
         h.given.clear();
-        h.lists = ConnectionLists::new(usize::MAX);
-        self.ask_kernel(host, Work::Clear);
+        self.knowledge.stops(host, self.now);
+        Some(agent)
     }
 
     /// Adds a request to the queue of a kernel.
@@ -437,15 +421,17 @@ impl World {
             return;
         }
         let awake = h.paused_until <= self.now;
-        if self.is_outdated(host) {
-            // The restart is refused: each incarnation is bound to its definition.
-            return;
-        }
         let h = &self.hosts[host];
         let settled = h.node.as_ref().is_some_and(|node| node.is_settled()) && h.kernel.queue.is_empty();
         if !awake || !settled {
             let again = self.now + nanos(self.config.timing.heartbeat) / 4;
             return self.at(again, Event::Restart { host, agent });
+        }
+        let file = Definition::clone(&self.file(h.file).definition);
+        let h = &self.hosts[host];
+        let (now, file) = (h.clock.read(self.now), Some(file).filter(|_| !h.other_definition));
+        if h.node.as_ref().is_some_and(|agent| agent.ensure_restartable(now, file).is_err()) {
+            return;
         }
         if let Some(checkpoint) = h.node.as_ref().and_then(|node| node.checkpoint()) {
             self.keep(host, Some(checkpoint));
@@ -454,13 +440,6 @@ impl World {
         self.hosts[host].restarting = true;
         let at = self.now + self.dice.between(5, 30) * MS;
         self.at(at, Event::Start { host, incarnation: Incarnation::Same });
-    }
-
-    /// Whether the definition on the host's disk differs from the one in force.
-    fn is_outdated(&self, host: usize) -> bool {
-        let h = &self.hosts[host];
-        let in_force = h.node.as_ref().map(|node| node.definition());
-        in_force.is_some_and(|id| id != self.definition(h.file).definition) && !h.other_definition
     }
 
     /// Writes an agent's checkpoint, if possible; otherwise tries again later.

@@ -16,7 +16,7 @@ use crate::clock::At;
 use crate::kernel::Elsewhere;
 use crate::mask::Mask;
 use crate::name::{index, name};
-use crate::network::{Ask, Content, Datagram, Newest};
+use crate::network::{Ask, Content, Newest};
 
 /// Longest time for a conntrack scan of some slices, in microseconds.
 const SCAN_US: u64 = 5_000;
@@ -32,10 +32,8 @@ impl World {
         self.tell(|| {
             format!("{} asks {of} for its connections: {:?} {}", name(host), ask.round, told(&ask.slices))
         });
-        if let Some(of) = index(of) {
-            self.counts.asks += 1;
-            self.send(of, Datagram { from: host, content: Content::Ask(Rc::new(ask)) });
-        }
+        self.counts.asks += 1;
+        self.send_to(host, of, Content::Ask(Rc::new(ask)));
     }
 
     /// Lets an agent scan conntrack for a request; it answers when the scan has ended.
@@ -63,12 +61,11 @@ impl World {
             return self.at(at, Event::Seen { host, agent, seen });
         }
         for (by, round, wanted) in h.lists.answer(node, h.clock.read(seen.at)) {
-            let Some(to) = index(&by) else { continue };
             for (service, slices) in wanted {
                 let connections = self.of_service(&service, &slices, &seen.newest);
                 self.tell(|| format!("{} lists for {by}: {round:?} {service}: {slices:?}", name(host)));
                 let list = Rc::new(List { round, service, slices, connections });
-                self.send(to, Datagram { from: host, content: Content::List(list) });
+                self.send_to(host, &by, Content::List(list));
             }
         }
     }

@@ -20,17 +20,18 @@ impl World {
     pub(super) fn publish(&mut self, host: usize, report: &Report, outgoing: Outgoing) -> bool {
         self.show(|observer, world| observer.published(world, host, report));
         self.hosts[host].said.insert(report.stamp, self.now);
-        let messages: Vec<Rc<[u8]>> = outgoing.messages.into_iter().map(Rc::from).collect();
-        for bytes in &messages {
-            self.record(host, bytes);
-        }
-        if outgoing.broadcast {
+        let agent = self.hosts[host].node.iter().filter(|_| outgoing.broadcast);
+        let frames =
+            agent.flat_map(|agent| outgoing.messages.iter().flat_map(|message| agent.frames.sign(message)));
+        for frame in frames.map(Rc::from).collect::<Vec<_>>() {
+            self.record(host, &frame);
             for other in (0..self.config.hosts).filter(|other| *other != host) {
-                self.send_messages(host, other, true, &messages);
+                self.send(other, Datagram { from: host, content: Content::Frame(Rc::clone(&frame)) });
             }
         }
+        let messages: Vec<Rc<[u8]>> = outgoing.messages.into_iter().map(Rc::from).collect();
         for other in outgoing.unicast_to.iter().filter_map(|to| index(to)) {
-            self.send_messages(host, other, false, &messages);
+            self.send_messages(host, other, &messages);
         }
         self.config.hosts > 1
     }
@@ -39,20 +40,16 @@ impl World {
     pub(super) fn unicast(&mut self, host: usize, unicast: Unicast) {
         let messages: Vec<Rc<[u8]>> = unicast.messages.into_iter().map(Rc::from).collect();
         if let Some(to) = index(&unicast.to) {
-            self.send_messages(host, to, false, &messages);
+            self.send_messages(host, to, &messages);
         }
     }
 
-    fn send_messages(&mut self, from: usize, to: usize, frame: bool, messages: &[Rc<[u8]>]) {
+    fn send_messages(&mut self, from: usize, to: usize, messages: &[Rc<[u8]>]) {
         let agents = (self.hosts[from].agent, self.hosts[from].agents.get(&to).copied().unwrap_or_default());
         for bytes in messages {
-            let bytes = Rc::clone(bytes);
             // Before a handshake a greeting goes in place of a message.
-            let content = match frame {
-                true => Content::Frame(bytes),
-                false => Content::Datagram { agents, bytes: Some(bytes).filter(|_| agents.1 != 0) },
-            };
-            self.send(to, Datagram { from, content });
+            let bytes = Some(Rc::clone(bytes)).filter(|_| agents.1 != 0);
+            self.send(to, Datagram { from, content: Content::Datagram { agents, bytes } });
         }
     }
 
@@ -71,27 +68,32 @@ impl World {
 
     /// Lets an agent read its waiting packets. The core gets all their reports together.
     pub(super) fn receive(&mut self, host: usize, packets: Vec<Datagram>) {
-        let mut messages = Vec::new();
+        let (mut frames, mut messages) = (Vec::new(), Vec::new());
         for Datagram { from, content } in packets {
             match content {
-                Content::Frame(bytes) => messages.push((None, bytes)),
+                Content::Frame(frame) => frames.push(frame),
                 Content::Datagram { agents, bytes } => {
                     if self.hosts[host].node.is_some() && self.is_for(host, from, agents) {
-                        messages.extend(bytes.map(|bytes| (Some(name(from)), bytes)));
+                        messages.extend(bytes.map(|bytes| (name(from), bytes)));
                     }
                 }
                 Content::Ask(ask) => self.asked(host, from, &ask),
                 Content::List(list) => self.listed(host, from, &list),
+                Content::Command(id, command) => {
+                    self.step(host, |agent, now| agent.take_command(now, name(from), id, command))
+                }
+                Content::Reply(id, result) => {
+                    self.step(host, |agent, _| agent.take_reply(&name(from), id, result))
+                }
             }
         }
         let h = &mut self.hosts[host];
-        let Some(agent) = h.node.as_mut().filter(|_| !messages.is_empty()) else { return };
+        let Some(agent) = h.node.as_mut().filter(|_| messages.len() + frames.len() > 0) else { return };
         let now = h.clock.read(self.now);
         agent.record(true);
-        let read = messages
-            .iter()
-            .map(|(from, bytes)| (from.as_deref().map_or(Via::Frame, Via::Datagram), &**bytes));
-        agent.receive(now, read, |_| true);
+        let framed = agent.frames.read(now, &frames).into_iter().map(|message| (Via::Frame, message));
+        agent
+            .receive(now, framed.chain(messages.iter().map(|(from, bytes)| (Via::Datagram(from), &**bytes))));
         let inputs = agent.take_record();
         agent.record(false);
         for (_, input) in inputs {
@@ -128,7 +130,7 @@ impl World {
         }
     }
 
-    /// Records some of a host's messages, to replay them.
+    /// Records some of a host's frames, to replay them.
     fn record(&mut self, host: usize, bytes: &Rc<[u8]>) {
         if let Some(records) = self.records.get_mut(host).filter(|r| r.len() < RECORDS)
             && self.dice.chance(300)

@@ -1,11 +1,13 @@
 //! The world: hosts, links and a queue of events.
 
+mod admin;
 mod connections;
 mod faults;
 mod host;
 mod lists;
 mod messages;
 mod observer;
+mod outsiders;
 mod probes;
 
 use std::cell::RefCell;
@@ -17,22 +19,26 @@ use onemac_core::node::{Action, Input};
 use onemac_core::service::Service;
 use onemac_core::slice_states::ServiceSlices;
 use onemac_core::slices::SliceSet;
+use onemac_core::time::Time;
 use onemac_core::view::{Cluster, DefinitionId, Member};
-use onemac_decisions::agent::Output;
+use onemac_decisions::agent::{Agent, Asker, Output};
+use onemac_decisions::definitions::Named;
+use onemac_decisions::for_core;
 
 pub use self::host::Host;
 use self::lists::Seen;
 pub use self::observer::{Excused, Moved, Observer, Violation};
 pub use self::probes::held_out_max;
-use crate::clock::{At, MS};
+use crate::clock::{At, MS, nanos};
 use crate::config::{Config, Kind};
 use crate::dice::Dice;
 use crate::fault::{Fault, Incarnation, Planned};
+use crate::files;
 use crate::kernel::Work;
 use crate::knowledge::{Apart, Knowledge};
 use crate::mask::Mask;
 use crate::name::{index, name};
-use crate::network::{Ask, Content, Datagram, Network, Trouble};
+use crate::network::{Ask, Content, Datagram, Network};
 
 /// Interval of checks without an event.
 const CHECK_EVERY: At = 20 * MS;
@@ -99,10 +105,10 @@ impl Ord for Queued {
 }
 
 /// Counts of events.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Counts {
     /// Faults that took place, by [`Fault::kind`].
-    pub faults: [u64; Fault::KINDS.len()],
+    pub faults: BTreeMap<String, u64>,
     /// Runs in which the cost of one host's fault, or of an operator's work, was checked.
     pub judged: u64,
     /// Number of datagrams sent.
@@ -123,7 +129,12 @@ pub struct World {
     pub config: Config,
     /// Definition that all hosts have, or should have in the end.
     pub cluster: Cluster,
-    first: Cluster,
+    /// The files that were needed so far, by number.
+    files: BTreeMap<u8, Named>,
+    /// Agent of another cluster on the service wire, and the host whose name it has.
+    stranger: Option<(Agent, usize)>,
+    /// Number of machines outside the cluster that answer for the shared address.
+    pub foreign_owners: u32,
     /// True time.
     pub now: At,
     /// The hosts.
@@ -177,16 +188,8 @@ impl World {
     /// Creates a world in which all hosts are about to start and the plan is about to happen.
     pub fn new(config: Config, plan: &[Planned], observer: impl Observer + 'static) -> Self {
         let mut dice = Dice::new(config.seed, 3);
-        let weight = |dice: &mut Dice| if dice.chance(800) { 1 } else { dice.roll(4) as u8 };
-        let mut weights: Vec<u8> = (0..config.hosts).map(|_| weight(&mut dice)).collect();
-        weights[0] = weights[0].max(1);
-        let cluster = Cluster {
-            name: "sim".into(),
-            definition: DefinitionId([7; 16]),
-            slices: config.slices,
-            hosts: weights.iter().enumerate().map(|(i, &w)| (name(i), w)).collect(),
-            services: config.services.clone(),
-        };
+        let first = files::file(&config, 0);
+        let cluster = for_core::cluster(&first.definition, first.whole);
         let mut hosts: Vec<Host> =
             (0..config.hosts).map(|_| Host::new(&mut dice, config.drift_ppm)).collect();
         for host in &mut hosts {
@@ -200,7 +203,9 @@ impl World {
             network: Network::new(config.hosts),
             knowledge: Knowledge::new(config.hosts, Apart::of(&config)),
             config,
-            first: cluster.clone(),
+            files: [(0, first)].into(),
+            stranger: None,
+            foreign_owners: 0,
             cluster,
             now: 0,
             hosts,
@@ -295,7 +300,10 @@ impl World {
             Event::Start { host, incarnation } => self.start(host, incarnation),
             Event::Restart { host, agent } => self.restart(host, agent),
             Event::Client => self.client(),
-            Event::Probes => self.probes(),
+            Event::Probes => {
+                self.probes();
+                self.outsiders();
+            }
             Event::Answers { host, agent, answered } => self.answers(host, agent, answered),
             Event::Wake { host, agent } => self.wake(host, agent),
             Event::Resume { host } => self.resume(host),
@@ -322,6 +330,11 @@ impl World {
         if h.paused_until > self.now {
             return;
         }
+        // A heartbeat acknowledges earlier messages, so these are read first.
+        if self.config.reads_together {
+            self.read(host);
+        }
+        let h = &self.hosts[host];
         let now = h.clock.read(self.now);
         match h.node.as_ref().is_some_and(|n| n.next_deadline() <= now) {
             true => self.feed(host, Input::Tick),
@@ -329,13 +342,18 @@ impl World {
         }
     }
 
-    /// Gives an agent's core an input, and carries out its decisions.
+    /// Gives an agent an input, and carries out its decisions.
     pub fn feed(&mut self, host: usize, input: Input) {
+        self.step(host, |agent, now| agent.handle(now, input));
+    }
+
+    /// Tells an agent something at the time of its clock, and carries out its decisions.
+    fn step<T>(&mut self, host: usize, tell: impl FnOnce(&mut Agent, Time) -> T) {
         let h = &mut self.hosts[host];
-        let Some(node) = &mut h.node else { return };
-        let now = h.clock.read(self.now);
-        node.handle(now, input);
-        self.follow_up(host);
+        if let Some(agent) = &mut h.node {
+            tell(agent, h.clock.read(self.now));
+            self.follow_up(host);
+        }
     }
 
     /// Carries out an agent's decisions.
@@ -368,89 +386,95 @@ impl World {
         let mut sent = false;
         let now = self.hosts[host].clock.read(self.now);
         while let Some(output) = self.hosts[host].node.as_mut().and_then(|agent| agent.poll(now)) {
-            let action = match output {
-                Output::Act(action) => action,
-                Output::Report(report, outgoing) => {
-                    sent |= self.publish(host, &report, outgoing);
-                    continue;
+            match output {
+                Output::Act(action) => self.act(host, action),
+                Output::Report(report, outgoing) => sent |= self.publish(host, &report, outgoing),
+                Output::Unicast(unicast) => self.unicast(host, unicast),
+                Output::Command(to, id, command) => self.send_to(host, &to, Content::Command(id, command)),
+                Output::Answer(Asker::Host(to, id), said) => {
+                    self.send_to(host, &to, Content::Reply(id, said.map_err(|why| why.to_string())));
                 }
-                Output::Unicast(unicast) => {
-                    self.unicast(host, unicast);
-                    continue;
+                Output::Answer(Asker::Operator(_), said) => {
+                    self.tell(|| format!("{} answers {said:?}", name(host)))
                 }
-                Output::TooLarge => continue,
-            };
-            match action {
-                Action::Publish { .. } => {}
-                Action::Apply(change) => {
-                    self.tell(|| {
-                        let lines = change.slices.iter().map(|(service, held)| told(service, held));
-                        format!("{} asks its kernel for {}", name(host), lines.collect::<String>())
-                    });
-                    let elsewhere = self.elsewhere(host, &change.slices);
-                    self.ask_kernel(host, Work::Apply(change, elsewhere, self.now));
-                }
-                Action::Renew { lease_until } => {
-                    let clock = self.hosts[host].clock;
-                    self.tell(|| {
-                        let until = clock.when(lease_until) as f64 / MS as f64;
-                        format!("  {} asks its kernel for a lease until {until:.3} ms", name(host))
-                    });
-                    self.ask_kernel(host, Work::Renew(lease_until));
-                }
-                Action::SaveCheckpoint(checkpoint) => self.keep(host, checkpoint),
-                Action::DefinitionInForce(_) => {}
-                Action::AskForConnections { host: of, round, slices } => {
-                    self.ask(host, &of, Ask { round, slices })
-                }
-                Action::Note(event) => {
-                    self.note_deaths(host, &event);
-                    self.observer.decided(host, &event, self.now);
-                    self.tell(|| format!("{} {event:?}", name(host)));
-                }
-                Action::Stop => self.agent_ends(host),
+                Output::Edit(asker, edit) => self.edit(host, asker, &edit),
+                Output::InForce(_) | Output::Kept => self.follow_peers(host),
+                Output::TooLarge | Output::Ignored(_) => {}
             }
         }
         sent
     }
 
+    fn act(&mut self, host: usize, action: Action) {
+        match action {
+            Action::Publish { .. } | Action::DefinitionInForce(_) => {}
+            Action::Apply(change) => {
+                self.tell(|| {
+                    let lines = change.slices.iter().map(|(service, held)| told(service, held));
+                    format!("{} asks its kernel for {}", name(host), lines.collect::<String>())
+                });
+                let elsewhere = self.elsewhere(host, &change.slices);
+                self.ask_kernel(host, Work::Apply(change, elsewhere, self.now));
+            }
+            Action::Renew { lease_until } => {
+                let h = &mut self.hosts[host];
+                let clock = h.clock;
+                if h.node.as_ref().is_some_and(|agent| agent.definitions.in_force().hosts.len() == 1) {
+                    // By its definition no other host could take over: each step counts as a heartbeat.
+                    h.last_sent = clock.read(self.now);
+                }
+                self.tell(|| {
+                    let until = clock.when(lease_until) as f64 / MS as f64;
+                    format!("  {} asks its kernel for a lease until {until:.3} ms", name(host))
+                });
+                self.ask_kernel(host, Work::Renew(lease_until));
+            }
+            Action::SaveCheckpoint(checkpoint) => self.keep(host, checkpoint),
+            Action::AskForConnections { host: of, round, slices } => {
+                self.ask(host, &of, Ask { round, slices })
+            }
+            Action::Note(event) => {
+                self.note_deaths(host, &event);
+                self.observer.decided(host, &event, self.now);
+                self.tell(|| format!("{} {event:?}", name(host)));
+            }
+            Action::Stop => self.agent_ends(host),
+        }
+    }
+
+    fn send_to(&mut self, from: usize, to: &str, content: Content) {
+        if let Some(to) = index(to) {
+            self.send(to, Datagram { from, content });
+        }
+    }
+
     /// Sends a datagram: it arrives once, twice or not at all.
     fn send(&mut self, to: usize, datagram: Datagram) {
         self.counts.datagrams += 1;
-        let from = datagram.from;
-        if self.hosts[from].mute > 0 {
-            return;
-        }
-        let (mut lost, mut late) = (false, 0);
-        for trouble in self.network.troubles(from, to) {
-            match *trouble {
-                Trouble::Cut => lost = true,
-                Trouble::Poor(loss, late_ms) => {
-                    lost |= self.dice.chance(loss);
-                    late += late_ms * MS;
-                }
-                Trouble::Narrow(bytes) => lost |= datagram.content.size() > bytes,
-            }
-        }
-        if lost {
+        let (from, sender) = (datagram.from, &self.hosts[datagram.from]);
+        let stays = match datagram.content {
+            Content::Frame(_) => sender.answers_vanish.is_some(),
+            _ => sender.unknown.contains(&to),
+        };
+        if stays || sender.mute > 0 {
             return;
         }
         let sent = self.now;
         let port = |world: &mut Self, at| {
-            let (out, into) = (world.hosts[from].port.1, world.hosts[to].port.0);
-            let at = out.pass(&mut world.dice, at, &datagram.content)?;
-            into.pass(&mut world.dice, at, &datagram.content)
+            let (out, into) = (&world.hosts[from].port.1, &world.hosts[to].port.0);
+            let mut way = [out].into_iter().chain(world.network.troubles(from, to)).chain([into]);
+            way.try_fold(at, |at, damage| damage.pass(&mut world.dice, at, &datagram.content))
         };
         if self.dice.chance(self.network.doubles) {
             // The copy may come much later, from some forgotten queue.
             let later = if self.dice.chance(200) { self.dice.roll(3000) * MS } else { 0 };
-            let at = sent + self.network.way(&mut self.dice) + later + late;
+            let at = sent + self.network.way(&mut self.dice) + later;
             if let Some(at) = port(self, at) {
                 self.at(at, Event::Arrive { to, datagram: datagram.clone() });
             }
         }
         if !self.dice.chance(self.network.loss) {
-            let at = sent + self.network.way(&mut self.dice) + late;
+            let at = sent + self.network.way(&mut self.dice);
             if let Some(at) = port(self, at) {
                 self.at(at, Event::Arrive { to, datagram });
             }
@@ -467,16 +491,23 @@ impl World {
         if frame || !self.config.own_network && is_on_the_wire {
             self.framed(to);
         }
-        if self.hosts[to].paused_until > self.now {
-            self.hosts[to].socket.push(datagram);
-        } else if self.config.reads_every_ms > 0 {
-            if self.hosts[to].socket.is_empty() {
-                self.at(self.now + self.config.reads_every_ms * MS, Event::Read { host: to });
-            }
-            self.hosts[to].socket.push(datagram);
-        } else {
-            self.receive(to, vec![datagram]);
+        if !frame && self.hosts[to].unknown.contains(&datagram.from) {
+            return;
         }
+        let h = &mut self.hosts[to];
+        let rest = if frame { h.rests_until.saturating_sub(self.now) } else { 0 };
+        let wait = rest.max(self.config.reads_every_ms * MS);
+        if h.paused_until > self.now || wait > 0 {
+            h.socket.push(datagram);
+            if h.socket.len() == 1 && wait > 0 {
+                self.at(self.now + wait, Event::Read { host: to });
+            }
+            return;
+        }
+        if frame && self.config.reads_together {
+            h.rests_until = self.now + h.node.as_ref().map_or(0, |agent| nanos(agent.pause()));
+        }
+        self.receive(to, vec![datagram]);
     }
 
     /// Lets an agent read its waiting datagrams; a stopped one does so when it continues.

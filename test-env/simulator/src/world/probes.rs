@@ -52,7 +52,7 @@ impl World {
             return;
         }
         let within = nanos(reach::window(&self.config.timing));
-        let is_on = h.is_reached() && h.mute == 0 && h.off_the_wire == 0;
+        let is_on = h.is_reached() && h.mute == 0 && h.answers_vanish.is_none() && h.off_the_wire == 0;
         let ((into, out), agent) = (h.port, h.agent);
         self.hosts[host].ask_from = self.now + within + nanos(reach::AGAIN);
         let echo = Content::Frame(Rc::from([0; 64]));
@@ -77,7 +77,7 @@ impl World {
         let (now, sender, receiver) = (self.now, &self.hosts[from], &self.hosts[to]);
         let hears = || receiver.node.as_ref().is_some_and(|node| node.hears(&name(from)));
         let leaves = sender.awake(now) && sender.mute == 0 && sender.muffled == 0 && !sender.unplugged;
-        let comes = |by: &Host| leaves && by.is_reached();
+        let comes = |by: &Host| leaves && sender.answers_vanish.is_none() && by.is_reached();
         let (v4, v6) = (comes(receiver), comes(receiver) && receiver.unreached6 == 0);
         let (v4, v6) = if v4 && v6 || !hears() { (true, true) } else { (v4, v6) };
         let seen = &mut self.hosts[to].seen[from];
@@ -92,6 +92,12 @@ impl World {
     fn sight(&self, host: usize) -> Sight {
         let h = &self.hosts[host];
         let is_missed = |at: At| self.now - at >= self.blind_after();
+        // A host that its router does not answer, though it answers others, counts all probes as dropped here.
+        if h.answers_vanish.is_some_and(is_missed) {
+            let others = (0..self.hosts.len()).filter(|other| *other != host);
+            let unseen = others.map(|other| (name(other), PerVersion { v4: true, v6: true })).collect();
+            return Sight { unseen, arrival: Arrival::Dropped };
+        }
         let mut unseen = BTreeMap::new();
         for (other, seen) in h.seen.iter().enumerate().filter(|(other, _)| *other != host) {
             let missed = PerVersion { v4: is_missed(seen.v4), v6: is_missed(seen.v6) };

@@ -1,25 +1,34 @@
 //! The health of this host's services: results of checks become inputs for the core.
 //!
-//! The checks run on a thread of ordinary priority (`onemac_checks`). A service with a check counts as unhealthy until its first
-//! results, so that a host serves no untried service. After a reload it counts as healthy until its check fails: it is served
-//! already.
+//! A service with a check counts as unhealthy until its first results, so that a host serves no untried service. After a reload it
+//! counts as healthy until its check fails: it is served already. A director is healthy if it can forward too.
+
+mod returning;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
-use onemac_checks::{Job, Outcome, Runner};
 use onemac_core::health::{Change, Health, Rules};
-use onemac_core::node::Input;
+use onemac_core::node::{Input, Node};
 use onemac_core::time::Time;
-use onemac_definition::{Check, Definition};
-use tokio::sync::mpsc::Receiver;
+use onemac_definition::{Check, CheckKind, Definition, Service};
 
-use super::returning::Returning;
-use crate::clock;
-use crate::director::advice::is_about_host;
-use crate::failure::{Failure, Result};
-use crate::messages::{HELD_OUT, RETURNS, UNTRIED};
-use crate::random;
+use self::returning::Returning;
+
+/// Reason for which a service, or a real server of one, is unhealthy before its first results.
+pub const UNTRIED: &str = "its check has no result yet";
+
+/// Reason for which a service counts as unhealthy although it answers again: it has failed too often of late.
+pub const HELD_OUT: &str = "it answers again, but fails often: held out for a while";
+
+/// Reason for which a healthy service counts as unhealthy for a while: a preferred host has just returned.
+pub const RETURNS: &str = "it is well, and waits for `preempt_delay`";
+
+/// Whether a service's own check is about this host. Beside the check of real servers only a command is: it tells
+/// whether the director is healthy.
+pub fn is_about_host(service: &Service) -> bool {
+    let is_command = service.check.as_ref().is_some_and(|check| matches!(check.kind, CheckKind::Exec { .. }));
+    service.backends.as_ref().is_none_or(|backends| backends.check.is_some() && is_command)
+}
 
 /// Service with a check.
 struct Checked {
@@ -30,43 +39,52 @@ struct Checked {
     held_out: bool,
 }
 
-/// Health of a service on this host, for the status.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Told {
-    /// Last error of the health check; none if the service is healthy, or has no check.
-    pub why: Option<String>,
-    /// Time before which a flapping service does not count as healthy.
-    pub held_until: Option<Time>,
-}
-
-/// Services of this host that have a check.
+/// Health of this host's services.
+#[derive(Default)]
 pub struct Healths {
     checked: BTreeMap<String, Checked>,
+    /// Services with real servers, each with the reason why this host cannot forward it, if there is one.
+    forwarded: BTreeMap<String, Option<String>>,
     /// Services that wait before this host takes them over again.
     returning: Returning,
-    /// Runner of the checks; none until the first definition with a check.
-    runner: Option<(Runner, Receiver<Outcome>)>,
 }
 
 impl Healths {
-    /// Creates an empty list.
-    pub fn new() -> Self {
-        Healths { checked: BTreeMap::new(), returning: Returning::default(), runner: None }
-    }
-
-    /// Starts the checks of this definition's services. `ill` has those that were unhealthy for the agent that this one
-    /// continues; none if it continues none. Returns inputs for the core.
-    pub fn check(
+    /// Follows the services with real servers. `ill` is as for [`Self::follow_checks`]. Returns inputs for the core.
+    pub(crate) fn follow_forwarded(
         &mut self,
         definition: &Definition,
-        file: &Path,
         ill: Option<&BTreeSet<String>>,
-    ) -> Result<Vec<Input>> {
-        let now = clock::now();
-        let base = file.parent().unwrap_or(Path::new("."));
+    ) -> Vec<Input> {
+        let (mut before, mut inputs) = (std::mem::take(&mut self.forwarded), Vec::new());
+        for name in definition.services.iter().filter(|s| s.backends.is_some()).map(|s| &s.name) {
+            let why = before.remove(name).unwrap_or_else(|| {
+                let is_untried = ill.is_none_or(|ill| ill.contains(name));
+                inputs.extend(is_untried.then(|| is_ill(name, UNTRIED)));
+                is_untried.then(|| UNTRIED.into())
+            });
+            self.forwarded.insert(name.clone(), why);
+        }
+        inputs.extend(before.into_keys().map(is_well));
+        inputs
+    }
+
+    /// Notes why this host cannot forward a service, or that it can. Returns an input for the core, if it needs one.
+    pub(crate) fn forwards(&mut self, service: String, ill: Option<String>) -> Option<Input> {
+        // The report may be about a former definition.
+        let before = std::mem::replace(self.forwarded.get_mut(&service)?, ill.clone());
+        (before != ill).then_some(Input::Health { service, ill })
+    }
+
+    /// Follows the checks of this definition's services. `ill` has those that were unhealthy for the agent that this one
+    /// continues; none if it continues none. Returns inputs for the core.
+    pub(crate) fn follow_checks(
+        &mut self,
+        now: Time,
+        definition: &Definition,
+        ill: Option<&BTreeSet<String>>,
+    ) -> Vec<Input> {
         let services = definition.services.iter().filter(|service| is_about_host(service));
-        let jobs: Vec<Job> =
-            services.clone().filter_map(|service| Job::new(definition, service, base)).collect();
         let delays =
             services.clone().filter_map(|service| Some((service.name.clone(), service.preempt_delay?)));
         // A service that waited when the last agent ended counts as ill since then.
@@ -96,31 +114,11 @@ impl Healths {
         let unchecked = begin.iter().filter(|service| !self.checked.contains_key(*service));
         inputs.extend(unchecked.map(|service| is_ill(service, RETURNS)));
         inputs.extend(ended.into_iter().filter(|service| could_serve(&self.checked, service)).map(is_well));
-        match &self.runner {
-            Some((runner, _)) => runner.replace(jobs),
-            None if jobs.is_empty() => {}
-            None => {
-                let seed = u64::from_le_bytes(random::bytes()?);
-                let started = Runner::start(jobs, seed, clock::now);
-                let started = started
-                    .map_err(|e| Failure::failed(format_args!("cannot start the health checks: {e}")))?;
-                self.runner = Some(started);
-            }
-        }
-        Ok(inputs)
+        inputs
     }
 
-    /// Waits for the next result; for ever without checks.
-    pub async fn outcome(&mut self) -> Option<Outcome> {
-        match &mut self.runner {
-            Some((_, outcomes)) => outcomes.recv().await,
-            None => std::future::pending().await,
-        }
-    }
-
-    /// Notes a result. Returns an input for the core, if it needs one.
-    pub fn take(&mut self, outcome: Outcome) -> Option<Input> {
-        let Outcome { service, result, at, .. } = outcome;
+    /// Notes the result of a check that has ended at `at`. Returns an input for the core, if it needs one.
+    pub(crate) fn checked(&mut self, at: Time, service: String, result: Result<(), String>) -> Option<Input> {
         let checked = self.checked.get_mut(&service)?;
         let change = checked.health.checked(at, result.is_ok());
         if let Err(why) = result {
@@ -141,13 +139,13 @@ impl Healths {
     }
 
     /// Returns the time at which [`Self::tick`] is due.
-    pub fn due(&self) -> Option<Time> {
+    pub(crate) fn due(&self) -> Option<Time> {
         let checks = self.checked.values().filter_map(|checked| checked.health.next_deadline());
         checks.chain(self.returning.due()).min()
     }
 
     /// Notes missing results. Returns inputs for the core.
-    pub fn tick(&mut self, now: Time) -> Vec<Input> {
+    pub(crate) fn tick(&mut self, now: Time) -> Vec<Input> {
         let returning = &mut self.returning;
         let tick = |(service, checked): (&String, &mut Checked)| {
             let due = checked.health.next_deadline().is_some_and(|due| due <= now);
@@ -159,25 +157,49 @@ impl Healths {
             checked.held_out &= change.is_none();
             told(service, change, &checked.why, returning, now)
         };
-        let mut inputs: Vec<Input> = self.checked.iter_mut().filter_map(tick).collect();
-        let ended = self.returning.ended(now).into_iter();
-        inputs.extend(ended.filter(|service| could_serve(&self.checked, service)).map(is_well));
-        inputs
+        self.checked.iter_mut().filter_map(tick).collect()
     }
 
-    /// Returns the number of results lost because the agent was busy.
-    pub fn lost(&self) -> u64 {
-        self.runner.as_ref().map_or(0, |(runner, _)| runner.lost())
-    }
-
-    /// Returns the health of a service here.
-    pub fn tell(&self, service: &str) -> Told {
-        let Some(checked) = self.checked.get(service).filter(|checked| !checked.health.is_well()) else {
-            let until = self.returning.until(service);
-            return Told { why: until.map(|_| RETURNS.into()), held_until: until };
+    /// Counts `preempt_delay` from the moment at which this host serves and is reached again, and ends a wait when it is over, or
+    /// no other host could serve. Returns inputs for the core.
+    pub(crate) fn follow_returns(&mut self, now: Time, node: &Node, definition: &Definition) -> Vec<Input> {
+        if self.returning.is_empty() {
+            return Vec::new();
+        }
+        let is_needed = |service: &str| {
+            let listed = definition.service(service).map_or(&[][..], |service| &service.hosts);
+            let may = |host: &&String| listed.is_empty() || listed.iter().any(|it| it.name == **host);
+            let mut others = definition
+                .hosts
+                .iter()
+                .map(|host| &host.name)
+                .filter(may)
+                .filter_map(|host| node.living(host));
+            !others.any(|r| {
+                r.state.serves() && !r.blind && !r.ill.contains_key(service) && !r.drained.contains(service)
+            })
         };
-        let why = if checked.held_out { HELD_OUT.into() } else { checked.why.clone() };
-        Told { why: Some(why), held_until: checked.health.held_until() }
+        let is_away = !node.state().serves() || node.as_member().blind;
+        let changed =
+            if is_away { self.returning.begin_anew(now) } else { self.returning.ended(now, is_needed) };
+        let changed = changed.into_iter().filter(|service| could_serve(&self.checked, service));
+        changed.map(|service| if is_away { is_ill(&service, RETURNS) } else { is_well(service) }).collect()
+    }
+
+    /// Returns the reason why a service counts as unhealthy here.
+    pub fn why(&self, service: &str) -> Option<String> {
+        match self.checked.get(service).filter(|checked| !checked.health.is_well()) {
+            Some(checked) if checked.held_out => Some(HELD_OUT.into()),
+            Some(checked) => Some(checked.why.clone()),
+            None if self.returning.until(service).is_some() => Some(RETURNS.into()),
+            None => self.forwarded.get(service)?.clone(),
+        }
+    }
+
+    /// Returns the time before which a service that flaps, or has just returned, does not count as healthy.
+    pub fn held_until(&self, service: &str) -> Option<Time> {
+        let ill = self.checked.get(service).filter(|checked| !checked.health.is_well());
+        ill.map_or(self.returning.until(service), |checked| checked.health.held_until())
     }
 }
 
@@ -227,7 +249,7 @@ mod tests {
         let rules = Rules { interval: Duration::from_secs(1), fall: 2, rise: 2 };
         let health = Health::new(rules, Time::default());
         let checked = [("dns".to_owned(), Checked { health, why: UNTRIED.into(), held_out: false })].into();
-        let mut healths = Healths { checked, ..Healths::new() };
+        let mut healths = Healths { checked, ..Healths::default() };
         let mut second = 0;
         let mut tell = |results: &str| -> Vec<String> {
             let results =
@@ -235,7 +257,7 @@ mod tests {
             let told = results.filter_map(|result| {
                 second += 1;
                 let at = Time::from_millis(second * 1000);
-                healths.take(Outcome { service: "dns".into(), result, at, percentage: None })
+                healths.checked(at, "dns".into(), result)
             });
             told.map(|input| match input {
                 Input::Health { ill, .. } => ill.unwrap_or_else(|| "well".into()),

@@ -50,6 +50,19 @@ impl Returning {
         }
     }
 
+    /// Whether no service has a delay.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Lets every service wait from now on; returns those that did not wait.
+    pub fn begin_anew(&mut self, now: Time) -> Vec<String> {
+        let begins = |(name, wait): (&String, &mut Wait)| {
+            wait.until.replace(now + wait.delay).is_none().then(|| name.clone())
+        };
+        self.0.iter_mut().filter_map(begins).collect()
+    }
+
     /// Returns the end of the wait of a service that waits.
     pub fn until(&self, service: &str) -> Option<Time> {
         self.0.get(service)?.until
@@ -60,9 +73,11 @@ impl Returning {
         self.0.values().filter_map(|wait| wait.until).min()
     }
 
-    /// The services that have waited long enough.
-    pub fn ended(&mut self, now: Time) -> Vec<String> {
-        let is_over = |(_, wait): &(&String, &mut Wait)| wait.until.is_some_and(|until| until <= now);
+    /// Ends the waits that have lasted long enough, and those of services that are needed here; returns these services.
+    pub fn ended(&mut self, now: Time, is_needed: impl Fn(&str) -> bool) -> Vec<String> {
+        let is_over = |(name, wait): &(&String, &mut Wait)| {
+            wait.until.is_some_and(|until| until <= now || is_needed(name))
+        };
         let ended = self.0.iter_mut().filter(is_over).map(|(name, wait)| {
             wait.until = None;
             name.clone()
@@ -82,8 +97,8 @@ mod tests {
         let mut returning = Returning::default();
         assert_eq!(returning.follow(minute(), |_| true, at(0)), (vec!["web".into()], vec![]));
         assert!(returning.waits("web", at(5)) && !returning.waits("other", at(5)));
-        assert_eq!((returning.due(), returning.ended(at(59))), (Some(at(60)), vec![]));
-        assert_eq!((returning.ended(at(60)), returning.due()), (vec!["web".into()], None));
+        assert_eq!((returning.due(), returning.ended(at(59), |_| false)), (Some(at(60)), vec![]));
+        assert_eq!((returning.ended(at(60), |_| false), returning.due()), (vec!["web".into()], None));
         returning.fell("web");
         assert!(returning.waits("web", at(100)));
         assert_eq!(returning.until("web"), Some(at(160)));

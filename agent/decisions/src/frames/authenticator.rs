@@ -1,4 +1,4 @@
-//! A message as a broadcast frame: its authentication, and the mark of its cluster. Pure: bytes in, bytes out.
+//! A message as a broadcast frame: its authentication, and the mark of its cluster.
 //!
 //! A frame is `broadcast | own MAC | 0x88b5 | length (2, big endian) | authentication (16) | content | mark`; the ethertype is
 //! IEEE 802's first for local experiments. The authentication is keyed BLAKE3 over the content, with a key derived from the
@@ -8,8 +8,28 @@
 //! is `"1mac" | MAC (16)` over the authentication, with a key derived from both. Release 0.1 has no marks, and takes this one for
 //! padding.
 
-use super::{Mac, is_authentic, mac};
-use crate::secret::Key;
+/// Key for datagrams, from which those for frames are derived.
+pub type Key = [u8; 32];
+
+/// First bytes of a keyed BLAKE3, which authenticate a datagram or a frame.
+pub type Mac = [u8; 16];
+
+/// Returns the MAC of a hash.
+pub fn mac(hash: &blake3::Hash) -> Mac {
+    let mut mac = Mac::default();
+    mac.copy_from_slice(&hash.as_bytes()[..16]);
+    mac
+}
+
+/// Whether a MAC is the expected one. The comparison takes the same time wherever they differ, as that of BLAKE3's hashes does.
+pub fn is_authentic(expected: Mac, found: Mac) -> bool {
+    let padded = |mac: Mac| {
+        let mut hash = [0; 32];
+        hash[..mac.len()].copy_from_slice(&mac);
+        blake3::Hash::from_bytes(hash)
+    };
+    padded(expected) == padded(found)
+}
 
 /// Ethertype of the frames. IEEE Std 802, 9.2.3: "Local Experimental Ethertype 1".
 pub const ETHERTYPE: u16 = 0x88b5;
@@ -46,16 +66,11 @@ impl FrameAuthenticator {
         authenticator
     }
 
-    /// Returns the same authenticator for another device.
-    pub fn with_mac(&self, mac: [u8; 6]) -> Self {
-        FrameAuthenticator { mac, ..self.clone() }
-    }
-
     pub fn set_keys(&mut self, keys: &[Key]) {
         let derived = |key: &Key| {
-            let named = [&key.gossip, self.cluster.as_bytes()].concat();
+            let named = [&key[..], self.cluster.as_bytes()].concat();
             [
-                blake3::derive_key("onemac 2026-11 reports on the service wire", &key.gossip),
+                blake3::derive_key("onemac 2026-11 reports on the service wire", key),
                 blake3::derive_key("onemac 2026-12 cluster on the service wire", &named),
             ]
         };
@@ -113,13 +128,12 @@ pub fn content(frame: &[u8]) -> Option<&[u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::secret::SecretId;
-    use onemac_decisions::message::CONTENT_MAX;
+    use crate::message::CONTENT_MAX;
 
     const MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
     fn key(n: u8) -> Key {
-        Key { id: SecretId([n; 4]), gossip: [n; 32] }
+        [n; 32]
     }
 
     fn authenticator(keys: &[u8]) -> FrameAuthenticator {

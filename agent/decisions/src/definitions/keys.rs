@@ -1,12 +1,8 @@
 //! Keys in which two definitions differ. Hosts exchange a short digest of each top-level key, so the operator of a host with
 //! another definition learns where to look.
 
-use onemac_definition::Definition;
-
-use crate::secret::Secrets;
-
 /// Keys in the order of their digests, which is part of the protocol: new keys are appended.
-const KEYS: [&str; 15] = [
+const KEYS: [&str; 17] = [
     "cluster",
     "secret_file",
     "vips",
@@ -22,15 +18,14 @@ const KEYS: [&str; 15] = [
     "ipvs_timeouts",
     "xdp",
     "on_event",
+    "services",
+    "router",
 ];
 /// Keys that concern one host alone. Hosts whose definitions differ only in them serve together.
 const OWN: [&str; 2] = ["metrics", "on_event"];
-/// Last key, with the longest text.
-const SERVICES: &str = "services";
 
-/// Returns the digests of a definition's keys; 0 for missing ones. Only hosts with one secret and one seed can compare them.
-pub fn digests(definition: &Definition, secrets: &Secrets) -> Vec<u32> {
-    let text = definition.to_yaml();
+/// Returns the digests of the keys of a printed definition; 0 for missing ones. Only hosts with one secret and one seed can compare them.
+pub fn digests(text: &str, hash_key: &[u8; 32]) -> Vec<u32> {
     let section = |key: &str| {
         let begin = text
             .match_indices(key)
@@ -41,10 +36,10 @@ pub fn digests(definition: &Definition, secrets: &Secrets) -> Vec<u32> {
         Some(&rest[..end.unwrap_or(rest.len())])
     };
     let digest = |text: &str| {
-        let digest = blake3::keyed_hash(secrets.hash_key(), text.as_bytes());
+        let digest = blake3::keyed_hash(hash_key, text.as_bytes());
         u32::from_le_bytes([0, 1, 2, 3].map(|i| digest.as_bytes()[i]))
     };
-    KEYS.iter().chain([&SERVICES]).map(|key| section(key).map_or(0, digest)).collect()
+    KEYS.iter().map(|key| section(key).map_or(0, digest)).collect()
 }
 
 /// Returns the keys in which two definitions differ, by their digests; empty if that is unknown.
@@ -53,7 +48,7 @@ pub fn differing(ours: &[u32], theirs: &[u32]) -> Vec<&'static str> {
         // The names of the clusters are equal, or the hosts would ignore each other.
         return vec!["the `seed` in the secret files"];
     }
-    let pairs = KEYS.into_iter().chain([SERVICES]).zip(ours.iter().zip(theirs));
+    let pairs = KEYS.into_iter().zip(ours.iter().zip(theirs));
     pairs.filter(|(_, (ours, theirs))| ours != theirs).map(|(key, _)| key).collect()
 }
 
@@ -69,10 +64,9 @@ mod tests {
 
     #[test]
     fn two_definitions_differ_in_the_keys_that_say_something_else() {
-        let secrets = Secrets::parse(&"0123456789abcdef".repeat(4)).unwrap();
         let of = |hosts: &str, more: &str| {
             let text = format!("cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{hosts}]\n{more}");
-            digests(&onemac_definition::parse("a.yaml", &text).unwrap(), &secrets)
+            digests(&onemac_definition::parse("a.yaml", &text).unwrap().to_yaml(), &[7; 32])
         };
         let one = "{ name: h1, gossip: '192.0.2.11:7946', interface: eth0 }";
         let other = "{ name: h2, gossip: '192.0.2.12:7946', interface: eth0 }";
@@ -84,6 +78,7 @@ mod tests {
             differing(&ours, &of(&format!("{one}, {other}"), more)),
             ["hosts", "on_event", "services"]
         );
+        assert_eq!(differing(&ours, &of(one, "router: true\n")), ["router"]);
         assert!(differing(&ours, &[]).is_empty(), "a host of protocol 7 does not tell");
         let own = of(one, "on_event: [/bin/true]\nmetrics: { listen: '127.0.0.1:9946' }\n");
         assert!(differ_in_own_keys(&ours, &own) && !differ_in_own_keys(&own, &own));
@@ -91,12 +86,12 @@ mod tests {
             !differ_in_own_keys(&ours, &of(other, "on_event: [/bin/true]\n"))
                 && !differ_in_own_keys(&ours, &[])
         );
-        let text = include_str!("../../definition/tests/printed.yaml");
-        let all = digests(&onemac_definition::parse("printed.yaml", text).unwrap(), &secrets);
+        let text = include_str!("../../../definition/tests/printed.yaml");
+        let all = digests(&onemac_definition::parse("printed.yaml", text).unwrap().to_yaml(), &[7; 32]);
         assert_eq!(
             all.iter().filter(|digest| **digest == 0).count(),
-            5,
-            "metrics, sync, ipvs_timeouts, xdp, on_event"
+            6,
+            "metrics, sync, ipvs_timeouts, xdp, on_event, router"
         );
     }
 }

@@ -3,6 +3,8 @@
 //! A host of protocol 7 names the whole text. Hosts of later ones leave out the keys that concern one host alone as soon as their
 //! definitions differ in them, and return to the whole text for a host of protocol 7 that has come to stay.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use onemac_core::node::Node;
@@ -10,10 +12,8 @@ use onemac_core::time::Time;
 use onemac_core::view::DefinitionId;
 use onemac_definition::{Definition, Host};
 
-use super::sections;
-use crate::messages::VERSION;
-use crate::secret::Secrets;
-use crate::setup;
+use super::keys;
+use crate::message::VERSION;
 
 /// Time after which a host that has told of no later protocol counts as one of protocol 7: what a host speaks arrives after its
 /// first report.
@@ -33,25 +33,45 @@ pub struct Naming {
     due: Time,
 }
 
-/// The definition without the keys that concern one host alone.
-pub fn common(definition: &Definition) -> Definition {
-    Definition { metrics: None, on_event: Vec::new(), ..definition.clone() }
+/// A definition with its digests. These cover the seed of the client hash: hosts with different seeds would disagree about slices.
+#[derive(Clone, Debug)]
+pub struct Named {
+    /// The definition.
+    pub definition: Arc<Definition>,
+    /// Names of its hosts.
+    pub hosts: BTreeSet<String>,
+    /// Name of the whole text, as hosts of protocol 7 compute it.
+    pub whole: DefinitionId,
+    /// Name without the keys that concern one host alone.
+    pub common: DefinitionId,
+    /// Digests of the keys, which reports carry.
+    pub keys: Vec<u32>,
+}
+
+impl Named {
+    /// Computes the digests, with the key whose beginning is the seed.
+    pub fn new(definition: Definition, hash_key: &[u8; 32]) -> Self {
+        let name = |text: &str| {
+            let digest = blake3::keyed_hash(hash_key, text.as_bytes());
+            DefinitionId(std::array::from_fn(|i| digest.as_bytes()[i]))
+        };
+        let text = definition.to_yaml();
+        let common = Definition { metrics: None, on_event: Vec::new(), ..definition.clone() }.to_yaml();
+        let keys = keys::digests(&text, hash_key);
+        let hosts = definition.hosts.iter().map(|host| host.name.clone()).collect();
+        Named { definition: Arc::new(definition), hosts, whole: name(&text), common: name(&common), keys }
+    }
 }
 
 impl Naming {
     /// Names definitions as an agent did by which `last` was in force.
-    pub fn continued(last: Option<DefinitionId>, definition: &Definition, secrets: &Secrets) -> Self {
-        let whole = setup::digest(definition, secrets);
-        let is_common = last != Some(whole) && last == Some(setup::digest(&common(definition), secrets));
-        Naming { common: is_common, ..Naming::default() }
+    pub fn continued(last: Option<DefinitionId>, named: &Named) -> Self {
+        Naming { common: last != Some(named.whole) && last == Some(named.common), ..Naming::default() }
     }
 
     /// Returns the name of a definition.
-    pub fn name(&self, definition: &Definition, secrets: &Secrets) -> DefinitionId {
-        match self.common {
-            true => setup::digest(&common(definition), secrets),
-            false => setup::digest(definition, secrets),
-        }
+    pub fn name(&self, named: &Named) -> DefinitionId {
+        if self.common { named.common } else { named.whole }
     }
 
     /// Leaves keys of one host alone out, unless a host of protocol 7 lives. Returns whether they are left out.
@@ -61,15 +81,8 @@ impl Naming {
         self.common
     }
 
-    /// Follows the other hosts of a definition; `keys` are the digests of ours. Returns whether it is time to compare names.
-    pub fn follow(
-        &mut self,
-        now: Time,
-        node: &Node,
-        definition: &Definition,
-        keys: &[u32],
-        secrets: &Secrets,
-    ) -> bool {
+    /// Follows the other hosts of the definition in force. Returns whether it is time to compare names.
+    pub fn follow(&mut self, now: Time, node: &Node, in_force: &Named) -> bool {
         if now < self.due {
             return false;
         }
@@ -82,21 +95,18 @@ impl Naming {
                 names: [Some(report.definition), report.staged],
             })
         };
-        let others: Vec<Other<'_>> = definition.hosts.iter().filter_map(other).collect();
-        let short = || {
-            let name = setup::digest(&common(definition), secrets);
-            Some(name).filter(|name| *name != setup::digest(definition, secrets))
-        };
-        self.decide(now, node.definition(), short, keys, &others);
+        let others: Vec<Other<'_>> = in_force.definition.hosts.iter().filter_map(other).collect();
+        let short = Some(in_force.common).filter(|name| *name != in_force.whole);
+        self.decide(now, node.definition(), short, &in_force.keys, &others);
         true
     }
 
-    /// Decides whether keys of one host alone are left out. `short` returns the name without them, if it is another one.
+    /// Decides whether keys of one host alone are left out. `short` is the name without them, if it is another one.
     fn decide(
         &mut self,
         now: Time,
         in_force: DefinitionId,
-        short: impl Fn() -> Option<DefinitionId>,
+        short: Option<DefinitionId>,
         keys: &[u32],
         others: &[Other<'_>],
     ) {
@@ -107,10 +117,10 @@ impl Naming {
         if self.common {
             self.common = self.waits.is_none_or(|since| now.since(since) < STAYS);
         } else if !self.has_earlier {
-            let differs = others.iter().any(|other| sections::differ_in_own_keys(keys, other.keys));
+            let differs = others.iter().any(|other| keys::differ_in_own_keys(keys, other.keys));
             let has_short =
-                || short().is_some_and(|name| others.iter().any(|other| other.names.contains(&Some(name))));
-            self.common = differs || !others.iter().all(agrees) && has_short();
+                short.is_some_and(|name| others.iter().any(|other| other.names.contains(&Some(name))));
+            self.common = differs || !others.iter().all(agrees) && has_short;
         }
     }
 }
@@ -146,7 +156,7 @@ mod tests {
             let other = Other { speaks, keys, names: [Some(name), None] };
             let in_force = if common { short } else { whole };
             for second in 0..=seconds {
-                naming.decide(Time::from_millis(second * 1000), in_force, || Some(short), &ours, &[other]);
+                naming.decide(Time::from_millis(second * 1000), in_force, Some(short), &ours, &[other]);
             }
             naming.common
         };

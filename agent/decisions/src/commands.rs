@@ -1,0 +1,240 @@
+//! An operator's commands: which host carries one out, why it is refused, and what it means for the core.
+
+pub(crate) mod pending;
+
+use std::fmt;
+
+use onemac_core::node::{HostStatus, Input, Node};
+use onemac_core::service::Ineligible;
+use onemac_core::time::Time;
+use onemac_definition::{Protocol, Track};
+use serde::{Deserialize, Serialize};
+
+use crate::definitions::Definitions;
+use crate::for_core::{self, host_named, no_host};
+use crate::refusal::Refusal;
+
+/// A command of an operator to one host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AdminCommand {
+    /// Take no new flows of a service, or of all.
+    Drain {
+        /// The service; none: all.
+        service: Option<String>,
+    },
+    /// Take the host's share of a service again, or of all.
+    Resume {
+        /// The service; none: all.
+        service: Option<String>,
+    },
+    /// Take a share of another weight.
+    Weight {
+        /// Weight from 0 to 100.
+        weight: u8,
+    },
+    // Hosts of protocol 7 do not know the variants below.
+    /// Replace the definition file by this text, and read it.
+    Apply {
+        /// Text of the file.
+        definition: String,
+        /// Whether to accept a definition by which no host would serve.
+        force: bool,
+    },
+    /// Put the former file back if the present one has this text, and read it.
+    TakeBack {
+        /// Text of the file.
+        definition: String,
+    },
+}
+
+impl fmt::Display for AdminCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (what, service) = match self {
+            AdminCommand::Drain { service } => ("drain", service),
+            AdminCommand::Resume { service } => ("resume", service),
+            AdminCommand::Weight { weight } => return write!(f, "weight {weight}"),
+            AdminCommand::Apply { .. } => return f.write_str("apply a definition"),
+            AdminCommand::TakeBack { .. } => return f.write_str("take a definition back"),
+        };
+        match service {
+            Some(service) => write!(f, "{what} --service {service}"),
+            None => f.write_str(what),
+        }
+    }
+}
+
+/// Change of the definition's file, which is then read as by `onemac reload --force`. A command may arrive twice.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Edit {
+    /// Replace the text by this one, unless it is there already, and keep the former one beside it.
+    Replace(String),
+    /// Put the former text back, if the present one is this.
+    TakeBack(String),
+}
+
+/// Effect of a command on this host.
+pub(crate) enum Effect {
+    /// An input of the core, and the answer to the operator.
+    Core(Input, String),
+    Edit(Edit),
+}
+
+/// Returns the host that is to carry out a command, or the reason why none can. `wanted` is the host named by the operator.
+pub(crate) fn target(
+    definitions: &Definitions,
+    node: &Node,
+    wanted: Option<&str>,
+    command: &AdminCommand,
+) -> Result<String, Refusal> {
+    let (me, definition) = (definitions.me.name.as_str(), definitions.in_force());
+    let unknown = |name| Refusal::Usage(no_host(definition, &format!("`{name}`")));
+    let host = match wanted {
+        None => me,
+        // A host that was taken out can be given a definition that has it again.
+        Some(name) if definitions.knows(name) => name,
+        Some(name) => &host_named(definition, name).ok_or_else(|| unknown(name))?.name,
+    };
+    check_service(definitions, command).map_err(Refusal::Usage)?;
+    if host != me && !node.hears(host) {
+        return Err(Refusal::Failed(format!(
+            "{host} is unreachable, so it cannot be told; other hosts own its slices"
+        )));
+    }
+    Ok(host.into())
+}
+
+fn check_service(definitions: &Definitions, command: &AdminCommand) -> Result<(), String> {
+    match command {
+        AdminCommand::Drain { service: Some(name) } | AdminCommand::Resume { service: Some(name) } => {
+            for_core::check_service(definitions.in_force(), name)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the effect of a command on this host, or the reason for refusing it. `is_own` if this host's operator has given it.
+pub(crate) fn carry_out(
+    definitions: &mut Definitions,
+    node: &Node,
+    now: Time,
+    command: AdminCommand,
+    is_own: bool,
+) -> Result<Effect, String> {
+    check_service(definitions, &command)?;
+    let me = definitions.me.name.clone();
+    let of = |service: &Option<String>| service.clone().unwrap_or_else(|| "everything".into());
+    Ok(match command {
+        AdminCommand::Drain { service } => {
+            let name = service.as_deref();
+            let nobodys = another_serves(definitions, node, now, name)?;
+            let along = goes_along(definitions, name) + &leaves_sessions(definitions, name);
+            let said = format!("{me} is drained of {}: it takes nothing new{nobodys}{along}", of(&service));
+            Effect::Core(Input::Drain { service }, said)
+        }
+        AdminCommand::Resume { service } => {
+            definitions.ensure_member()?;
+            let weightless = match node.as_member().weight {
+                0 => format!("; it takes nothing all the same, for its weight is 0: `onemac weight {me} 1`"),
+                _ => String::new(),
+            };
+            let said = format!("{me} resumes {}{weightless}", of(&service));
+            Effect::Core(Input::Resume { service }, said)
+        }
+        AdminCommand::Weight { weight } if weight > 100 => {
+            return Err(format!("a weight is 0 to 100, not {weight}"));
+        }
+        AdminCommand::Weight { weight } => {
+            let nobodys =
+                if weight == 0 { another_serves(definitions, node, now, None)? } else { String::new() };
+            Effect::Core(Input::Weight(weight), format!("{me} has the weight {weight}{nobodys}"))
+        }
+        AdminCommand::Apply { definition, force } => {
+            definitions.admit_text(node, &definition, force, is_own)?;
+            Effect::Edit(Edit::Replace(definition))
+        }
+        AdminCommand::TakeBack { definition } => Effect::Edit(Edit::TakeBack(definition)),
+    })
+}
+
+/// Describes the services that follow a drained one and leave the host too.
+fn goes_along(definitions: &Definitions, service: Option<&str>) -> String {
+    let cluster = definitions.start().cluster;
+    let service = service.and_then(|name| cluster.service(name));
+    let companions = service.into_iter().flat_map(|service| cluster.companions(service));
+    let names: Vec<&str> = companions.map(|companion| companion.name.as_str()).collect();
+    if names.is_empty() { String::new() } else { format!("; it gives up {} with that", names.join(", ")) }
+}
+
+/// UDP ports of programs with sessions: QUIC, IPsec, OpenVPN, SIP.
+const SESSIONS: [u16; 5] = [443, 500, 1194, 4500, 5060];
+
+/// Describes the services whose UDP sessions break by a drain: their state stays on this host, while the datagrams go to another
+/// one.
+fn leaves_sessions(definitions: &Definitions, service: Option<&str>) -> String {
+    let has_sessions = |s: &&onemac_definition::Service| {
+        let ports = SESSIONS.iter().any(|port| s.ports.iter().any(|range| range.has(*port)));
+        s.backends.is_none() && s.track != Track::Sessions && s.protocols.contains(&Protocol::Udp) && ports
+    };
+    let drained =
+        definitions.in_force().services.iter().filter(|s| service.is_none_or(|name| name == s.name));
+    let names: Vec<&str> = drained.filter(has_sessions).map(|service| service.name.as_str()).collect();
+    match names.is_empty() {
+        true => String::new(),
+        false => format!(
+            "; sessions by UDP ({}) do not stay: restart the server on {}, so that its clients begin anew at once",
+            names.join(", "),
+            definitions.me.name
+        ),
+    }
+}
+
+/// Refuses to remove the last host that serves a service. A drain of all services is allowed even if the definition gives some to
+/// this host alone; the returned text names these.
+fn another_serves(
+    definitions: &Definitions,
+    node: &Node,
+    now: Time,
+    service: Option<&str>,
+) -> Result<String, String> {
+    let (status, me) = (node.status(now), &definitions.me.name);
+    let mut alone = Vec::new();
+    let wanted =
+        service.map_or_else(|| for_core::services(definitions.in_force()), |name| vec![name.to_owned()]);
+    for name in wanted {
+        let may = |h: &HostStatus| match h.ineligible.get(&name) {
+            Some(Ineligible::NotListed | Ineligible::Off) => false,
+            // Weight 0 by the definition excludes a host; weight 0 by an operator does not.
+            Some(Ineligible::NoWeight) => h.report.weight == 0,
+            _ => true,
+        };
+        let able: Vec<&HostStatus> = status.hosts.iter().filter(|h| may(h)).collect();
+        let Some(here) = able.iter().find(|h| h.name == *me) else { continue };
+        if service.is_none() && status.hosts.len() > 1 && able.len() == 1 {
+            alone.push(name);
+            continue;
+        }
+        let is_well = |h: &HostStatus| !h.report.blind && !h.report.ill.contains_key(&name);
+        let serves = |h: &HostStatus| h.report.state.serves() && !h.report.drained.contains(&name);
+        let would = |h: &&&HostStatus| h.name != *me && h.alive && h.report.weight > 0 && serves(h);
+        let others: Vec<&HostStatus> = able.iter().filter(would).copied().collect();
+        if others.is_empty() {
+            return Err(format!(
+                "no other host would serve {name}: {me} is the last one; start or resume another first"
+            ));
+        }
+        // If no host is healthy, all serve.
+        if is_well(here) && !others.iter().any(|h| is_well(h)) {
+            let others: Vec<&str> = others.iter().map(|h| h.name.as_str()).collect();
+            return Err(format!(
+                "no other host can serve {name}: clients do not reach {others}, or its server is ill there; repair that first \
+                 (`onemac status`)",
+                others = others.join(", ")
+            ));
+        }
+    }
+    Ok(match alone.is_empty() {
+        true => String::new(),
+        false => format!("; nobody else may serve {}", alone.join(", ")),
+    })
+}

@@ -1,0 +1,254 @@
+//! The changes that a new definition may make while the cluster runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use onemac_definition::{CheckKind, Definition, Mode};
+
+use crate::for_core::{affinity, services};
+
+/// Fails if a service is served now, but would have none of the running hosts.
+pub fn ensure_served(
+    in_force: &Definition,
+    new: &Definition,
+    runs: impl Fn(&str) -> bool,
+) -> Result<(), String> {
+    let before = unserved(in_force, &runs);
+    let lost = unserved(new, &runs).into_iter().find(|(service, _)| !before.contains_key(service));
+    let Some((service, hosts)) = lost else { return Ok(()) };
+    Err(format!(
+        "nobody would serve {service}: by this file its hosts are {}, and no agent runs there; nothing was changed. Start one of \
+         them first; if nobody is to serve it, run `onemac reload --force`",
+        hosts.join(", ")
+    ))
+}
+
+/// Fails if the running hosts are at most half of those in force, and more than half of the new ones: the others may run behind a
+/// cut network, and would be a majority too. Half of a pair decides alone anyway.
+pub fn ensure_majority(
+    in_force: &Definition,
+    new: &Definition,
+    runs: impl Fn(&str) -> bool,
+) -> Result<(), String> {
+    let (before, after) = (hosts(in_force), hosts(new));
+    let running: Vec<&str> = before.iter().copied().filter(|host| runs(host)).collect();
+    if !makes_majority(&before, &after, &running) {
+        return Ok(());
+    }
+    Err(format!(
+        "of {} hosts only {} can be heard, and this file makes them a majority: if the others run behind a cut network, both sides \
+         would serve; nothing was changed. Reconnect the others first; if they are switched off, run `onemac reload --force`",
+        before.len(),
+        running.join(", ")
+    ))
+}
+
+fn hosts(definition: &Definition) -> Vec<&str> {
+    definition.hosts.iter().map(|host| host.name.as_str()).collect()
+}
+
+/// Whether the running hosts are no majority of those before, but of those after.
+fn makes_majority(before: &[&str], after: &[&str], running: &[&str]) -> bool {
+    let stay = running.iter().filter(|host| after.contains(host)).count();
+    before.len() > 2 && running.len() * 2 <= before.len() && stay * 2 > after.len()
+}
+
+/// Returns the services without a running host, and their hosts.
+fn unserved(definition: &Definition, runs: impl Fn(&str) -> bool) -> BTreeMap<String, Vec<String>> {
+    let all = || definition.hosts.iter().map(|host| host.name.clone()).collect();
+    let hosts = |name: String| {
+        let hosts: Vec<String> = match definition.service(&name) {
+            Some(service) if service.mode == Mode::Off => return None,
+            Some(service) if !service.hosts.is_empty() => {
+                service.hosts.iter().map(|h| h.name.clone()).collect()
+            }
+            _ => all(),
+        };
+        (!hosts.iter().any(|host| runs(host))).then_some((name, hosts))
+    };
+    services(definition).into_iter().filter_map(hosts).collect()
+}
+
+/// Fails if a definition changes keys that cannot change while the cluster runs. The service device of the host `me` is now named
+/// `device`, which the file may have adopted. `runs` tells which other hosts run with the definition in force: the rest may return
+/// with another address.
+pub fn ensure_reloadable(
+    in_force: &Definition,
+    new: &Definition,
+    (me, device): (&str, &str),
+    runs: impl Fn(&str) -> bool,
+) -> Result<(), String> {
+    let mut before = in_force.clone();
+    for known in &mut before.hosts {
+        let heir = new.hosts.iter().find(|new| new.gossip == known.gossip && new.name != known.name);
+        if let Some(heir) = heir.filter(|_| runs(&known.name)) {
+            return Err(format!(
+                "{0} has the gossip address of {1}, whose connections would break; nothing was changed. Take {1} out of the file \
+                 first, reload, and wait until its agent has ended",
+                heir.name, known.name
+            ));
+        }
+        match new.host(&known.name) {
+            Some(host) if known.name == me && host.interface == device => known.interface = device.into(),
+            Some(host) if known.name != me && !runs(&known.name) => known.gossip = host.gossip,
+            _ => {}
+        }
+    }
+    let keys = needs_restart(&before, new, me);
+    let moved = keys.first().filter(|_| keys.len() == 1).and_then(|key| key.strip_prefix("gossip of "));
+    Err(match moved.filter(|moved| *moved != me) {
+        _ if keys.is_empty() => return Ok(()),
+        Some(moved) => format!(
+            "{moved} runs at its former address, and connections live there; nothing was changed. Stop its agent (`systemctl stop \
+             onemac` there), then repeat this"
+        ),
+        // `auto` derives the MAC from the first shared address.
+        None if keys.iter().any(|key| key == "mac") => format!(
+            "with the new file the cluster MAC would change, which a running cluster cannot do; nothing was changed. To keep the \
+             present one, write `mac: {}`. To change it, stop every agent, then start them with the new file",
+            in_force.mac
+        ),
+        None => format!(
+            "{} cannot change while the cluster runs; nothing was changed. Copy the file to every host, then run `systemctl \
+             restart onemac` on one after the other",
+            keys.join(", ")
+        ),
+    })
+}
+
+/// Returns the keys of a new definition that only a restart of all agents can change; empty if a reload suffices.
+pub fn needs_restart(before: &Definition, after: &Definition, me: &str) -> Vec<String> {
+    let mut keys = Vec::new();
+    let mut differ = |key: &str, differs: bool| {
+        if differs {
+            keys.push(key.to_owned());
+        }
+    };
+    differ("cluster", before.cluster != after.cluster);
+    differ("secret_file", before.secret_file != after.secret_file);
+    differ("mac", before.mac != after.mac);
+    differ("link", before.link != after.link);
+    differ("slices", before.slices != after.slices);
+    differ("affinity", before.affinity != after.affinity);
+    for service in services(after).iter().filter(|name| services(before).contains(name)) {
+        // Hosts change one after the other: in between, a client would be in different slices on different hosts.
+        let differs = affinity(before, service) != affinity(after, service);
+        differ(&format!("affinity of {service}"), differs && before.affinity == after.affinity);
+    }
+    differ("router", before.router != after.router);
+    differ("xdp", before.xdp != after.xdp);
+    differ("partition", before.partition != after.partition);
+    differ("timing.heartbeat", before.timing.heartbeat != after.timing.heartbeat);
+    differ("timing.lease", before.timing.lease != after.timing.lease);
+    for host in &after.hosts {
+        if let Some(known) = before.host(&host.name) {
+            differ(&format!("gossip of {}", host.name), host.gossip != known.gossip);
+            differ(
+                &format!("interface of {}", host.name),
+                host.name == me && host.interface != known.interface,
+            );
+        }
+    }
+    keys
+}
+
+/// Refuses a definition that makes this host run commands which the one in force does not have. Otherwise an owner of the secret
+/// on one host could run anything on all.
+pub fn ensure_no_new_commands(ours: &Definition, theirs: &Definition) -> Result<(), String> {
+    let known = commands(ours);
+    match commands(theirs).into_iter().find(|command| !known.contains(command)) {
+        None => Ok(()),
+        Some(command) => Err(format!(
+            "the definition has a new command, `{}`, and hosts take none from each other: copy the file to this host and run `onemac \
+             reload` here",
+            command.0.join(" ")
+        )),
+    }
+}
+
+/// Returns the commands of a definition, each with its user.
+fn commands(definition: &Definition) -> BTreeSet<(&[String], Option<&String>)> {
+    let checks = definition.services.iter().flat_map(|service| {
+        let of_servers = service.backends.iter().flat_map(|backends| {
+            backends.check.iter().chain(backends.servers.iter().filter_map(|server| server.check.as_ref()))
+        });
+        service.check.iter().chain(of_servers)
+    });
+    let commands = checks.filter_map(|check| match &check.kind {
+        CheckKind::Exec { command, user, .. } => Some((command.as_slice(), user.as_ref())),
+        _ => None,
+    });
+    commands
+        .chain([(definition.on_event.as_slice(), None)])
+        .filter(|(command, _)| !command.is_empty())
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_minority_does_not_make_itself_a_majority() {
+        let five = ["a", "b", "c", "d", "e"];
+        for (after, running, refused) in [
+            (&five[..3], &five[..2], true),
+            (&five[..2], &five[..2], true),
+            (&five[..4], &five[..2], false),
+            (&five[..3], &five[..3], false),
+            (&["a", "f"], &five, false),
+        ] {
+            assert_eq!(makes_majority(&five, after, running), refused, "{after:?} {running:?}");
+        }
+        assert!(!makes_majority(&["a", "b"], &["a"], &["a"]));
+    }
+
+    #[test]
+    fn a_service_is_unserved_when_none_of_its_hosts_runs() {
+        let host = |n: u8| format!("{{ name: h{n}, gossip: '192.0.2.1{n}:7946', interface: eth0 }}");
+        let text = format!(
+            "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{}, {}]\n\
+             services: [{{ name: pin, ports: [82], hosts: [h2] }}, {{ name: off, ports: [83], mode: off }}]\n",
+            host(1),
+            host(2)
+        );
+        let definition = onemac_definition::parse("a.yaml", &text).unwrap();
+        let of = |running: &[&str]| {
+            unserved(&definition, |host| running.contains(&host)).into_keys().collect::<Vec<_>>()
+        };
+        assert_eq!(of(&["h1", "h2"]), [""; 0]);
+        assert_eq!(of(&["h1"]), ["pin"]);
+        assert_eq!(of(&["h3"]), ["default", "pin"]);
+    }
+
+    #[test]
+    fn a_host_takes_no_new_command_from_another_one() {
+        let parse = |more: &str| {
+            let text = format!(
+                "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\n\
+                 hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\n{more}"
+            );
+            onemac_definition::parse("a.yaml", &text).unwrap()
+        };
+        let (none, page) = (parse(""), parse("on_event: [/usr/bin/page, me]\n"));
+        let check =
+            parse("services: [{ name: vpn, ports: [9], check: { type: exec, command: [/bin/true] } }]\n");
+        let of_a_server = parse(
+            "services: [{ name: web, ports: [80], backends: { method: nat, servers: \
+             [{ address: 10.0.0.1, check: { type: exec, command: [/bin/true] } }] } }]\n",
+        );
+        let as_root = parse(
+            "services: [{ name: vpn, ports: [9], check: { type: exec, command: [/bin/true], user: root } }]\n",
+        );
+        for (ours, theirs, taken) in [
+            (&check, &as_root, false),
+            (&none, &of_a_server, false),
+            (&none, &none, true),
+            (&page, &none, true),
+            (&page, &page, true),
+            (&none, &page, false),
+            (&page, &check, false),
+        ] {
+            assert_eq!(ensure_no_new_commands(ours, theirs).is_ok(), taken);
+        }
+    }
+}

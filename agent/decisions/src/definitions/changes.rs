@@ -1,0 +1,105 @@
+//! The changes from one definition to another, in words for the operator.
+
+use onemac_core::node::{Follow, Sources};
+use onemac_definition::Definition;
+
+use super::keys;
+use crate::for_core::{DEFAULT_SERVICE, services, table};
+
+/// Returns a line for each kind of change: hosts, services, other keys, and the clients that get another host when all are well.
+pub fn describe(before: &Definition, after: &Definition) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut tell = |what: &str, names: Vec<String>| {
+        lines.extend((!names.is_empty()).then(|| format!("{what}: {}", names.join(", "))));
+    };
+    let hosts = |of: &Definition, not: &Definition| {
+        of.hosts.iter().map(|h| h.name.clone()).filter(|name| not.host(name).is_none()).collect()
+    };
+    tell("hosts that join", hosts(after, before));
+    tell("hosts that leave", hosts(before, after));
+    let weighed = after.hosts.iter().filter_map(|host| {
+        let was = before.host(&host.name)?.weight;
+        (was != host.weight).then(|| format!("{} from {was} to {}", host.name, host.weight))
+    });
+    tell("weights", weighed.collect());
+    let (old, new) = (services(before), services(after));
+    let (kept, added): (Vec<String>, _) = new.iter().cloned().partition(|name| old.contains(name));
+    tell("new services", added);
+    tell("services that end", old.iter().filter(|name| !new.contains(name)).cloned().collect());
+    let changed = kept.iter().filter(|name| before.service(name) != after.service(name));
+    tell("changed services", changed.cloned().collect());
+    let digests = |definition: &Definition| keys::digests(&definition.to_yaml(), &[0; 32]);
+    let other = keys::differing(&digests(before), &digests(after)).into_iter();
+    tell("other keys", other.filter(|key| !["hosts", "services"].contains(key)).map(Into::into).collect());
+    let moves = kept.iter().filter_map(|service| {
+        let all = |of: &Definition| {
+            table(of, service, &of.hosts.iter().map(|h| h.name.clone()).collect::<Vec<_>>())
+        };
+        let (from, to) = (all(before), all(after));
+        let moved = (0..after.slices).filter(|slice| from.owner(*slice) != to.owner(*slice)).count();
+        (moved > 0).then(|| format!("{} % of {service}", (moved * 100).div_ceil(after.slices as usize)))
+    });
+    tell("clients that get another host", moves.collect());
+    lines
+}
+
+/// Describes the connections that a change breaks: an unlisted `default` follows none of those that it takes over.
+pub fn breaks(before: &Follow, after: &Follow, sources: &Sources) -> String {
+    let Some(from) = sources.get(DEFAULT_SERVICE).filter(|_| !after.services.contains(DEFAULT_SERVICE))
+    else {
+        return String::new();
+    };
+    let lost: Vec<&str> = from.intersection(&before.services).map(String::as_str).collect();
+    match lost.is_empty() {
+        true => String::new(),
+        false => format!(
+            "; open connections to ports that {} loses break, unless you write `- {{ name: default }}` under `services` before",
+            lost.join(", ")
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_is_told_by_hosts_services_keys_and_the_clients_that_move() {
+        let parse = |weights: &[u8], more: &str| {
+            let host = |(n, weight)| {
+                format!("{{ name: h{n}, gossip: '192.0.2.1{n}:7946', interface: eth0, weight: {weight} }}")
+            };
+            let hosts: Vec<String> = weights.iter().enumerate().map(host).collect();
+            let text = format!(
+                "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{}]\n{more}",
+                hosts.join(", ")
+            );
+            onemac_definition::parse("a.yaml", &text).unwrap()
+        };
+        let before = parse(&[1], "services: [{ name: mail, ports: [25] }]");
+        assert_eq!(describe(&before, &before), [""; 0]);
+        let after = parse(&[3, 1], "on_event: [/bin/true]\nservices: [{ name: web, ports: [80] }]");
+        let lines = [
+            "hosts that join: h1",
+            "weights: h0 from 1 to 3",
+            "new services: web",
+            "services that end: mail",
+            "other keys: on_event",
+            "clients that get another host: 25 % of default",
+        ];
+        assert_eq!(describe(&before, &after), lines);
+    }
+
+    #[test]
+    fn who_falls_to_an_unwritten_default_is_told_what_it_costs() {
+        let follow = |services: &[&str]| Follow {
+            services: services.iter().map(|s| (*s).to_owned()).collect(),
+            ..Follow::default()
+        };
+        let sources = Sources::from([("default".into(), ["web".into(), "dns".into()].into())]);
+        let said = breaks(&follow(&["web"]), &follow(&["mail"]), &sources);
+        assert!(said.contains("that web loses"), "{said}");
+        assert_eq!(breaks(&follow(&["web"]), &follow(&["default"]), &sources), "");
+        assert_eq!(breaks(&follow(&["web"]), &follow(&["mail"]), &Sources::new()), "");
+    }
+}

@@ -1,0 +1,243 @@
+//! The definition in the terms of the core: services, the connections that are followed, timing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use onemac_core::node::{Follow, Partition, Sources};
+use onemac_core::ownership::Table;
+use onemac_core::service::{Mode, Service};
+use onemac_core::time::Timing;
+use onemac_core::view::{Cluster, DefinitionId, Member};
+use onemac_definition::{
+    Affinity, AllFailed, Backends, Definition, Engine, Host, Method, Protocol, ServerAddress, Track,
+};
+
+/// Name of the service of a definition without `services`.
+pub const DEFAULT_SERVICE: &str = "default";
+
+/// Returns the host with this name; or the only one whose name differs by a domain alone.
+pub fn host_named<'a>(definition: &'a Definition, name: &str) -> Option<&'a Host> {
+    let (first, domain) = name.split_once('.').unzip();
+    let is_it = |host: &&Host| match domain {
+        Some(_) => Some(host.name.as_str()) == first,
+        None => host.name.split_once('.').is_some_and(|(first, _)| first == name),
+    };
+    let mut alike = definition.hosts.iter().filter(is_it);
+    definition.host(name).or_else(|| alike.next().filter(|_| alike.next().is_none()))
+}
+
+/// Says that the definition has no host of this description, and which ones it has.
+pub fn no_host(definition: &Definition, such: &str) -> String {
+    let names: Vec<&str> = definition.hosts.iter().map(|h| h.name.as_str()).collect();
+    format!("no host {such} in the definition; its hosts are {}", names.join(", "))
+}
+
+/// Fails with a sentence that lists the services if `service` is none of them.
+pub fn check_service(definition: &Definition, service: &str) -> Result<(), String> {
+    let known = services(definition);
+    match known.iter().any(|name| name == service) {
+        true => Ok(()),
+        false => Err(format!("no service `{service}`; the services are {}", known.join(", "))),
+    }
+}
+
+/// Returns the properties of a client that decide its slice of a service.
+pub fn affinity(definition: &Definition, service: &str) -> Affinity {
+    definition.service(service).map_or(definition.affinity, |s| s.affinity)
+}
+
+/// Returns the names of a definition's services. The service `default` takes the rest (other ports, ARP, ICMP); if the definition
+/// does not list it, it comes last.
+pub fn services(definition: &Definition) -> Vec<String> {
+    let mut names: Vec<String> = definition.services.iter().map(|s| s.name.clone()).collect();
+    if !names.iter().any(|name| name == DEFAULT_SERVICE) {
+        names.push(DEFAULT_SERVICE.into());
+    }
+    names
+}
+
+/// Returns the definition for the core, with its name among the hosts.
+pub fn cluster(definition: &Definition, id: DefinitionId) -> Cluster {
+    Cluster {
+        name: definition.cluster.clone(),
+        definition: id,
+        slices: definition.slices,
+        hosts: definition.hosts.iter().map(|h| (h.name.clone(), h.weight)).collect::<BTreeMap<_, _>>(),
+        services: services(definition).iter().map(|name| core_service(definition, name)).collect(),
+    }
+}
+
+/// Returns a service for the core.
+pub fn core_service(definition: &Definition, name: &str) -> Service {
+    let shared = Service::shared(name);
+    let Some(written) = definition.service(name) else { return shared };
+    let ill_serve = written.all_failed == AllFailed::Serve;
+    if let Some(leader) = &written.follows {
+        return Service { mode: Mode::Follows(leader.clone()), ill_serve, ..shared };
+    }
+    let mode = match written.mode {
+        onemac_definition::Mode::Shared => Mode::Shared,
+        onemac_definition::Mode::Single => Mode::Single { preempt: written.preempt },
+        onemac_definition::Mode::Off => Mode::Off,
+    };
+    let listed: Vec<(String, Option<u8>)> =
+        written.hosts.iter().map(|host| (host.name.clone(), host.weight)).collect();
+    // Without hosts of its own, a service prefers them in the definition's order.
+    let hosts = match mode {
+        Mode::Single { .. } if listed.is_empty() => {
+            definition.hosts.iter().map(|host| (host.name.clone(), None)).collect()
+        }
+        _ => listed,
+    };
+    Service { hosts, mode, ill_serve, ..shared }
+}
+
+/// Returns the ownership table of a service, healthy on all of these hosts. No host owns a slice where they are too few to serve
+/// (`partition: majority`).
+pub fn table(definition: &Definition, service: &str, alive: &[String]) -> Table {
+    let cluster = cluster(definition, DefinitionId([0; 16]));
+    let member = |h: &Host| Member {
+        incarnation: 0,
+        weight: h.weight,
+        eligible: true,
+        drained: BTreeSet::new(),
+        ill: BTreeSet::new(),
+        holds: BTreeSet::new(),
+        blind: false,
+    };
+    let may_serve = partition(definition).suffices(&cluster, |host| alive.contains(host));
+    let living = definition.hosts.iter().filter(|h| may_serve && alive.contains(&h.name));
+    let members = living.map(|h| (h.name.clone(), member(h))).collect();
+    core_service(definition, service).table(&cluster, &members)
+}
+
+/// Returns the behaviour of a part of the cluster that is cut off.
+pub fn partition(definition: &Definition) -> Partition {
+    match definition.partition {
+        onemac_definition::Partition::Serve => Partition::Serve,
+        onemac_definition::Partition::Majority => Partition::Majority,
+    }
+}
+
+/// Returns the definition's durations for the core.
+pub fn timing(definition: &Definition) -> Timing {
+    Timing { heartbeat: definition.timing.heartbeat, lease: definition.timing.lease }
+}
+
+/// Returns the services whose connections are followed: not those with `track: never`, and those of UDP alone only with `track:
+/// sessions`. An unlisted `default` is followed where another service is: conntrack works for the whole host then.
+pub fn follow(definition: &Definition) -> Follow {
+    let tcp = |s: &onemac_definition::Service| {
+        let tcp = s.protocols.is_empty() || s.protocols.contains(&Protocol::Tcp);
+        // Real servers that answer clients directly keep the connections themselves, and IPVS has a table of its own; every
+        // director sends a client to the same server. But each director is `local` to its own clients alone.
+        let passes = s.backends.is_some() && !is_translated(s) && !is_served_here_too(definition, s);
+        tcp && !passes && !s.cut_connections && (s.track != Track::Never || is_translated(s))
+    };
+    // Real servers keep the sessions of a service that is forwarded.
+    let keeps_sessions = |s: &&onemac_definition::Service| s.track == Track::Sessions && s.backends.is_none();
+    let sessions: BTreeSet<String> =
+        definition.services.iter().filter(keeps_sessions).map(|s| s.name.clone()).collect();
+    let mut services: BTreeSet<String> = match definition.services.as_slice() {
+        [] => [DEFAULT_SERVICE.into()].into(),
+        services => {
+            let written =
+                services.iter().filter(|s| tcp(s) || sessions.contains(&s.name)).map(|s| s.name.clone());
+            let mut followed: BTreeSet<String> = written.collect();
+            if !followed.is_empty() && definition.service(DEFAULT_SERVICE).is_none() {
+                followed.insert(DEFAULT_SERVICE.into());
+            }
+            followed
+        }
+    };
+    if definition.router && definition.service(DEFAULT_SERVICE).is_none() {
+        services.insert(DEFAULT_SERVICE.into());
+    }
+    Follow { services, sessions, drain_timeout: definition.timing.drain_timeout }
+}
+
+/// Whether nftables forwards some clients unchanged and leaves others to the director itself. Where directors are each other's
+/// servers, connections of each other's clients stay in place anyway.
+fn is_served_here_too(definition: &Definition, service: &onemac_definition::Service) -> bool {
+    let is_host = |address: &ServerAddress| {
+        definition.hosts.iter().any(|host| *address == ServerAddress::Ip(host.gossip.ip()))
+    };
+    service.backends.as_ref().is_some_and(|backends| {
+        let by_nft = backends.method == Method::Direct && backends.forwarded_by() == Engine::Nft;
+        let mut servers = backends.servers.iter().map(|server| server.address);
+        by_nft
+            && servers.clone().any(|address| address == ServerAddress::Local)
+            && !servers.any(|a| is_host(&a))
+    })
+}
+
+/// Whether nftables translates the service's addresses, which it does by conntrack.
+pub fn is_translated(service: &onemac_definition::Service) -> bool {
+    let by_nft =
+        |backends: &Backends| backends.method == Method::Nat && backends.forwarded_by() == Engine::Nft;
+    service.backends.as_ref().is_some_and(by_nft)
+}
+
+/// Returns the services of a new definition that take traffic from other services of the one in force.
+pub fn sources(before: &Definition, after: &Definition) -> Sources {
+    let mut sources = Sources::new();
+    let mut takes = |to: &str, from: &str| {
+        if to != from {
+            sources.entry(to.to_owned()).or_default().insert(from.to_owned());
+        }
+    };
+    // One port for each range within which no service of either definition begins or ends.
+    let ranges = || before.services.iter().chain(&after.services).flat_map(|service| &service.ports);
+    let ports: BTreeSet<u16> =
+        ranges().flat_map(|range| [Some(range.first), range.last.checked_add(1)]).flatten().collect();
+    // A new address has had no traffic.
+    let vips: Vec<IpAddr> = after.vips.iter().copied().filter(|vip| before.vips.contains(vip)).collect();
+    for port in ports {
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            for vip in &vips {
+                takes(service_at(after, *vip, protocol, port), service_at(before, *vip, protocol, port));
+            }
+        }
+    }
+    sources
+}
+
+/// Returns the service that has this port of a shared address. What is forwarded to other addresses belongs to `default`.
+pub fn service_at(definition: &Definition, vip: IpAddr, protocol: Protocol, port: u16) -> &str {
+    let has = |s: &&onemac_definition::Service| {
+        let is_for = definition.vips.contains(&vip) && (s.vips.is_empty() || s.vips.contains(&vip));
+        is_for && s.protocols.contains(&protocol) && s.ports.iter().any(|range| range.has(port))
+    };
+    definition.services.iter().find(has).map_or(DEFAULT_SERVICE, |s| &s.name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_takes_traffic_of_those_that_had_its_ports_and_addresses() {
+        let parse = |services: &str| {
+            let text = format!(
+                "cluster: a\nsecret_file: s\nvips: [192.0.2.53, 192.0.2.54]\n\
+                 hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\nservices: [{services}]\n"
+            );
+            onemac_definition::parse("a.yaml", &text).unwrap()
+        };
+        let all = parse("{ name: dns, ports: [53] }");
+        let one = parse("{ name: dns, ports: [53], vips: [192.0.2.53] }");
+        let two = parse(
+            "{ name: dns, ports: [53], vips: [192.0.2.53] }, { name: ns, ports: [50-60], vips: [192.0.2.54] }",
+        );
+        let told = |before, after| {
+            let sources = sources(before, after);
+            let pairs =
+                sources.iter().flat_map(|(to, from)| from.iter().map(move |from| format!("{from} > {to}")));
+            pairs.collect::<Vec<_>>()
+        };
+        assert_eq!(told(&all, &one), ["dns > default"]);
+        assert_eq!(told(&one, &two), ["default > ns"]);
+        assert_eq!(told(&two, &all), ["ns > default", "ns > dns"]);
+        assert!(told(&two, &two).is_empty());
+    }
+}

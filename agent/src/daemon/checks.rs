@@ -1,0 +1,50 @@
+//! The thread that runs the health checks of this host's services, at ordinary priority.
+
+use std::path::Path;
+
+use onemac_checks::{Job, Outcome, Runner};
+use onemac_decisions::health::is_about_host;
+use tokio::sync::mpsc::Receiver;
+
+use super::context::Context;
+use crate::failure::{Failure, Result};
+use crate::{clock, random};
+
+/// The thread and its results; none until the first definition with a check.
+#[derive(Default)]
+pub struct Checks(Option<(Runner, Receiver<Outcome>)>);
+
+impl Checks {
+    /// Starts the checks of the definition's services.
+    pub fn follow(&mut self, Context { definition, file, .. }: &Context) -> Result<()> {
+        let base = file.parent().unwrap_or(Path::new("."));
+        let services = definition.services.iter().filter(|service| is_about_host(service));
+        let jobs: Vec<Job> = services.filter_map(|service| Job::new(definition, service, base)).collect();
+        match &self.0 {
+            Some((runner, _)) => runner.replace(jobs),
+            None if jobs.is_empty() => {}
+            None => {
+                let started = Runner::start(jobs, u64::from_le_bytes(random::bytes()?), clock::now);
+                self.0 = Some(
+                    started
+                        .map_err(|e| Failure::failed(format_args!("cannot start the health checks: {e}")))?,
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for the next result; for ever without checks.
+    pub async fn outcome(&mut self) -> Result<Outcome> {
+        let Some((_, outcomes)) = &mut self.0 else { return std::future::pending().await };
+        outcomes
+            .recv()
+            .await
+            .ok_or_else(|| Failure::failed("the thread of the health checks has ended unexpectedly"))
+    }
+
+    /// Returns the number of results lost because the agent was busy.
+    pub fn lost(&self) -> u64 {
+        self.0.as_ref().map_or(0, |(runner, _)| runner.lost())
+    }
+}

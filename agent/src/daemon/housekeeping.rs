@@ -1,0 +1,74 @@
+//! The parts of the daemon that tell others about it, and look at its surroundings. None of them feeds the agent.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use onemac_core::node::Event;
+use onemac_core::time::Time;
+
+use super::announcements::Announcements;
+use super::context::Context;
+use super::event_counts::EventCounts;
+use super::event_log::EventLog;
+use super::surroundings::Surroundings;
+use super::systemd::Systemd;
+use crate::kernel::Kernel;
+use crate::log::LossWatch;
+use crate::observers::Observers;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+pub struct Housekeeping {
+    pub systemd: Systemd,
+    pub counts: EventCounts,
+    pub observers: Observers,
+    event_log: EventLog,
+    surroundings: Surroundings,
+    announcements: Announcements,
+    losses: LossWatch,
+    due: Time,
+}
+
+impl Housekeeping {
+    pub fn new(now: Time, context: &Context) -> Self {
+        let events = context.warnings.events();
+        let mut observers = Observers::default();
+        observers.start(&context.definition, context.run_dir.clone(), events.before_own());
+        Housekeeping {
+            systemd: Systemd::open(now),
+            counts: EventCounts::new(),
+            observers,
+            event_log: EventLog::new(events.clone()),
+            surroundings: Surroundings::new(now),
+            announcements: Announcements::default(),
+            losses: LossWatch::default(),
+            due: now,
+        }
+    }
+
+    /// Follows a new definition: observers, addresses and ports may have changed.
+    pub fn follow(&mut self, now: Time, context: &Context) {
+        self.observers.start(&context.definition, context.run_dir.clone(), context.warnings.events().last());
+        (self.surroundings, self.announcements) = (Surroundings::new(now), Announcements::default());
+    }
+
+    /// Counts and logs an event of the core.
+    pub fn note(&mut self, now: Time, event: &Event) {
+        self.counts.note(event);
+        self.event_log.note(now, event);
+    }
+
+    /// Does the work of each second, if it is due; returns whether it was.
+    pub fn turn(&mut self, now: Time, context: &Context, kernel: &Arc<Kernel>, serves: bool) -> bool {
+        if now < self.due {
+            return false;
+        }
+        self.due = now + INTERVAL;
+        self.losses.check(now, &context.log, &context.warnings);
+        self.event_log.settle(now);
+        self.surroundings.look(now, context, kernel);
+        self.announcements.turn(now, serves, kernel);
+        self.observers.check(&context.warnings);
+        true
+    }
+}

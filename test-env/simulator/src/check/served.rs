@@ -1,0 +1,47 @@
+//! Checks that somebody serves whatever an admin does, and that no cluster begins to serve beside a foreign owner.
+
+use onemac_core::report::HostState;
+
+use crate::clock::{At, MS};
+use crate::config::Kind;
+use crate::mask::Mask;
+use crate::name::name;
+use crate::world::{Host, Violation, World};
+
+#[derive(Debug, Default)]
+pub(super) struct Served {
+    /// Time of the last action, or the last one at which all slices were served, or no host could.
+    since: At,
+    /// Whether the shared address has been free at some time.
+    was_free: bool,
+}
+
+impl Served {
+    pub(super) fn stirs(&mut self, now: At) {
+        self.since = now;
+    }
+
+    pub(super) fn check(&mut self, world: &World) -> Result<(), Violation> {
+        self.was_free |= world.foreign_owners == 0;
+        if self.was_free && world.config.kind != Kind::Admin {
+            return Ok(());
+        }
+        let served = world.serves().iter().fold(Mask::default(), |all, one| all.or(one));
+        if !self.was_free && !served.is_empty() {
+            let text = "the cluster has begun to serve while another machine has its address".into();
+            return Err(Violation { at: world.now, property: "never two owners", text });
+        }
+        let all = world.config.slices * world.config.services.len() as u32;
+        let stays = |host: &Host| host.node.as_ref().is_some_and(|agent| agent.state() != HostState::Leaving);
+        match world.hosts.iter().position(stays).filter(|_| served.len() < all && self.was_free) {
+            Some(host) if world.now - self.since > world.config.healing_bound() => {
+                let (unserved, ms) = (all - served.len(), (world.now - self.since) / MS);
+                let text = format!("{unserved} slices are unserved for {ms} ms, though {} runs", name(host));
+                return Err(Violation { at: world.now, property: "somebody serves", text });
+            }
+            Some(_) => {}
+            None => self.since = world.now,
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,97 @@
+//! The definition files that a run puts on its hosts, by number.
+
+use std::net::SocketAddr;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use onemac_core::node::Partition;
+use onemac_core::service::{Mode, Service};
+use onemac_decisions::definitions::Named;
+use onemac_definition::{self as file, AllFailed, Definition, Host, PortRange, Protocol, ServiceHost, Track};
+
+use crate::config::Config;
+use crate::dice::Dice;
+use crate::name::name;
+
+/// The cluster's secret, and the key of its definitions' names.
+pub const SECRET: [u8; 32] = [7; 32];
+/// Number of the first file that leaves hosts out. Those before it differ in weights alone.
+pub const FEWER_HOSTS: u8 = 4;
+/// Number of a file that differs from the first one in a key without effect.
+pub const ODD: u8 = 7;
+
+static PLAIN: LazyLock<Definition> = LazyLock::new(|| {
+    let text = "cluster: sim\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{ name: a, gossip: '192.0.2.1:1', interface: eth0 }]";
+    onemac_definition::parse("", text).expect("the definition is valid")
+});
+
+/// Returns a file; 0 is the one with which the run begins.
+pub fn file(config: &Config, number: u8) -> Named {
+    let mut dice = Dice::new(config.seed, 10);
+    let mut other = Dice::new(config.seed, 100 + u64::from(number));
+    let host = |i: usize| {
+        let first = if dice.chance(800) { 1 } else { dice.roll(4) as u8 };
+        let differs = ![0, ODD].contains(&number) && other.chance(500);
+        let weight = if i == 0 {
+            first.max(1)
+        } else if differs {
+            other.roll(4) as u8
+        } else {
+            first
+        };
+        let gossip = SocketAddr::from(([10, 0, (i / 200) as u8, (i % 200 + 1) as u8], 7946));
+        Host { name: name(i), gossip, weight, ..PLAIN.hosts[0].clone() }
+    };
+    let mut hosts: Vec<Host> = (0..config.hosts).map(host).collect();
+    if (FEWER_HOSTS..ODD).contains(&number) {
+        let stays = name(other.roll(config.hosts as u64) as usize);
+        let left_out = other.pick(&[200, 400, 800]);
+        hosts.retain(|host| host.name == stays || !other.chance(left_out));
+        hosts[0].weight = hosts[0].weight.max(1);
+    }
+    let definition = Definition {
+        slices: config.slices,
+        partition: match config.partition {
+            Partition::Serve => file::Partition::Serve,
+            Partition::Majority => file::Partition::Majority,
+        },
+        timing: file::Timing {
+            heartbeat: config.timing.heartbeat,
+            lease: config.timing.lease,
+            // Longer than any run, and different in each file.
+            drain_timeout: Duration::from_secs(600 + u64::from(number)),
+        },
+        hosts,
+        services: config.services.iter().zip(1..).map(|(it, port)| service(config, it, port)).collect(),
+        ..PLAIN.clone()
+    };
+    Named::new(definition, &SECRET)
+}
+
+/// Returns the file of a cluster of one host, copied from the first one under another name.
+pub fn copy(config: &Config, host: usize) -> Named {
+    let mut definition = Definition::clone(&file(config, 0).definition);
+    definition.cluster = "copy".into();
+    definition.hosts.retain(|it| it.name == name(host));
+    Named::new(definition, &SECRET)
+}
+
+/// Returns a service as a file has it. Every third run has one with sessions.
+fn service(config: &Config, service: &Service, port: u16) -> file::Service {
+    let (mode, preempt) = match service.mode {
+        Mode::Single { preempt } => (file::Mode::Single, preempt),
+        _ => (file::Mode::Shared, false),
+    };
+    let has_ports = service.name != "default";
+    file::Service {
+        name: service.name.clone(),
+        ports: has_ports.then_some(PortRange::one(port)).into_iter().collect(),
+        protocols: [Protocol::Tcp, Protocol::Udp].into_iter().filter(|_| has_ports).collect(),
+        mode,
+        preempt,
+        hosts: service.hosts.iter().cloned().map(|(name, weight)| ServiceHost { name, weight }).collect(),
+        track: if has_ports && config.seed.is_multiple_of(3) { Track::Sessions } else { Track::Auto },
+        all_failed: if service.ill_serve { AllFailed::Serve } else { AllFailed::Silent },
+        ..file::Service::default()
+    }
+}

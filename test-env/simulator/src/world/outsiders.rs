@@ -1,0 +1,74 @@
+//! Machines outside the cluster: another cluster on the same wire, and one that has the shared address.
+
+use std::rc::Rc;
+
+use onemac_core::node::{Action, Input, Node, Start};
+use onemac_core::report::HostState;
+use onemac_core::time::Time;
+use onemac_decisions::agent::{Agent, Output};
+use onemac_decisions::definitions::{Definitions, Kept};
+use onemac_decisions::frames::Frames;
+
+use super::{Event, World};
+use crate::config::Kind;
+use crate::files::{self, SECRET};
+use crate::network::{Content, Datagram};
+
+impl World {
+    /// Starts the agent of another cluster. Its incarnation is later than any of ours, so a host that believed it would give way.
+    pub(super) fn stranger_starts(&mut self, named: usize, has_secret: bool) {
+        let (file, now) = (files::copy(&self.config, named), Time(self.now));
+        let frames =
+            Frames::new(&file.definition.cluster, &[if has_secret { SECRET } else { [8; 32] }], [8; 6]);
+        let me = file.definition.hosts[0].clone();
+        let definitions = Definitions::new(file, SECRET, me, String::new(), Kept::default());
+        let node = Node::start(Start { incarnation: 1 << 40, ..definitions.start() }, now);
+        self.stranger = Some((Agent::new(now, node, definitions, frames, [8; 8]), named));
+    }
+
+    /// Lets the stranger send what is due, and tells joining hosts whether a machine answers for the address.
+    pub(super) fn outsiders(&mut self) {
+        (0..self.hosts.len()).for_each(|host| self.ask_for_address(host));
+        let (now, mut frames) = (Time(self.now), Vec::new());
+        let Some((agent, from)) = &mut self.stranger else { return };
+        agent.handle(now, Input::Tick);
+        while let Some(output) = agent.poll(now) {
+            match output {
+                Output::Report(_, outgoing) => {
+                    frames.extend(outgoing.messages.iter().flat_map(|m| agent.frames.sign(m)))
+                }
+                Output::Act(Action::Apply(change)) => {
+                    agent.handle(now, Input::Committed { change: change.id, ok: true })
+                }
+                Output::Act(Action::Renew { lease_until }) => {
+                    agent.handle(now, Input::Renewed { until: lease_until })
+                }
+                _ => {}
+            }
+        }
+        let from = *from;
+        for content in frames.into_iter().map(|frame| Content::Frame(Rc::from(frame))) {
+            for to in 0..self.hosts.len() {
+                if let Some(at) = self.hosts[to].port.0.pass(&mut self.dice, self.now, &content) {
+                    self.at(at, Event::Arrive { to, datagram: Datagram { from, content: content.clone() } });
+                }
+            }
+        }
+    }
+
+    /// Tells a joining host whether a foreign owner answers for the address.
+    pub(super) fn ask_for_address(&mut self, host: usize) {
+        let joins = self.hosts[host].node.as_ref().is_some_and(|agent| agent.state() == HostState::Joining);
+        // So does the kernel that accepts the asker's slice. Only an admin's hosts need that: their files may not name each other.
+        let slice =
+            (self.config.services.len() as u32 - 1) * self.config.slices + host as u32 % self.config.slices;
+        let accepts = |other: usize| other != host && self.accepts(other).contains(slice);
+        let is_answered = joins
+            && (self.foreign_owners > 0
+                || self.config.kind == Kind::Admin && (0..self.hosts.len()).any(accepts));
+        let h = &mut self.hosts[host];
+        if h.awake(self.now) && std::mem::replace(&mut h.is_answered, is_answered) != is_answered {
+            self.feed(host, Input::Answered { by: is_answered.then_some([8; 6]) });
+        }
+    }
+}
