@@ -56,6 +56,8 @@ struct Programs {
 /// Environment of an agent that differs from the usual one.
 #[derive(Debug, Default)]
 pub struct Surroundings {
+    /// Whether the machine has the host's name, which it may change, and the agent gets no `--host`.
+    pub by_machine_name: bool,
     /// Name of the agent's host in its definition, if that is not the machine's.
     pub name: Option<String>,
     /// File for its standard error, if not the log.
@@ -227,9 +229,16 @@ impl Host {
         {
             bail!("{} has an agent already", self.name());
         }
-        let mut command = self.netns.command(&program.display().to_string());
         let name = surroundings.name.unwrap_or_else(|| self.name());
-        command.args(["run", "--host", &name, "--config"]).arg(self.definition_path());
+        let mut command = self.netns.command(if surroundings.by_machine_name { "unshare" } else { "env" });
+        match surroundings.by_machine_name {
+            true => command
+                .args(["--uts", "sh", "-c", "hostname $0 && exec \"$@\"", &name])
+                .arg(program)
+                .arg("run"),
+            false => command.arg(program).args(["run", "--host", &name]),
+        };
+        command.arg("--config").arg(self.definition_path());
         command.arg("--run-dir").arg(self.run_dir()).env("RUST_BACKTRACE", "1");
         command.args(surroundings.arguments).envs(surroundings.environment);
         let (what, log, outlives) = ("onemac run", self.agent_log_path(), self.outlives);

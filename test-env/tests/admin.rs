@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::dns::{Prober, Watch};
 use onemac_test_env::tcp::{Crowd, Load};
-use onemac_test_env::{Definition, Host, Lab, Plan, owned_slices};
+use onemac_test_env::{Definition, Host, Lab, Plan, Surroundings, owned_slices, run};
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -220,6 +220,40 @@ fn a_definition_by_which_nobody_would_serve_is_refused_and_taken_back() -> Resul
     }
     wait_for(&lab, "the new hosts to serve", || Ok(all(3, 4)))?;
     ensure_served(watch, "a move to new machines", GAP)
+}
+
+/// The machine gets the name of another host of the definition, by a slip.
+#[test]
+fn a_renamed_machine_goes_on_as_the_host_that_it_was() -> Result<()> {
+    let lab = serving(2)?;
+    let host = lab.host(2);
+    ensure!(host.stop_agent()?.success());
+    host.start_agent_in(Surroundings { by_machine_name: true, ..Surroundings::default() })?;
+    lab.wait_settled()?;
+    let (connections, run_before) = (crowd(&lab)?, host.status()?["run"].clone());
+    let agent = host.agent_pid().context("no agent runs")?.to_string();
+    run("nsenter", &["--uts", "--target", &agent, "hostname", "h1"])?;
+    says(host, 0, &["restart"], &[])?;
+    let status = host.status()?;
+    ensure!(status["host"] == "h2" && status["run"] != run_before, "{status}");
+    lab.wait_settled()?;
+    connections.wait_unbroken("through the restart", PATIENCE)
+}
+
+/// h3 waits for its connections, so it still runs when the next definition has it again.
+#[test]
+fn a_host_that_was_taken_out_by_a_slip_stays_by_the_next_apply() -> Result<()> {
+    let lab = serving(3)?;
+    let (connections, file) = (crowd(&lab)?, lab.host(1).definition_path().display().to_string());
+    for (definition, words) in
+        [(only(&lab, &["h1", "h2"]), "hosts that leave: h3"), (lab.definition().clone(), "h3: ")]
+    {
+        lab.host(1).write_definition(&definition)?;
+        says(lab.host(1), 0, &["apply", &file], &[words, "is in force"])?;
+    }
+    lab.wait_settled()?;
+    ensure!(owns(lab.host(3)) > 0);
+    connections.wait_unbroken("out and in", PATIENCE)
 }
 
 #[test]

@@ -1,0 +1,95 @@
+//! A cable between a host and the switch that delays frames, and loses none.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::os::fd::AsRawFd;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use nix::libc;
+use onemac_testkit::Dice;
+use onemac_testkit::inject::packet_socket;
+use socket2::Socket;
+
+use crate::netns::Netns;
+
+/// Delay of the frames in one direction.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Delay {
+    /// Delay of every frame.
+    pub late: Duration,
+    /// Longest further delay, which differs from frame to frame.
+    pub jitter: Duration,
+    /// Interval at which all frames come at once; zero: each by itself.
+    pub burst: Duration,
+}
+
+/// The cable. It passes no frame any more once this is dropped.
+#[derive(Debug)]
+pub struct SlowCable([Arc<Mutex<Delay>>; 2]);
+
+impl SlowCable {
+    /// Puts a cable without delay between a port and the bridge of the switch.
+    ///
+    /// # Errors
+    /// When there is no such port, or the switch has such a cable already.
+    pub fn insert(switch: &Netns, port: &str) -> Result<Self> {
+        switch.ip(&format!(
+            "link set {port} nomaster\nlink add slow type veth peer name slow-port\nlink set slow up\n\
+             link set slow-port master br0 up"
+        ))?;
+        let (host, bridge) = (switch.within(|| open(port))?, switch.within(|| open("slow"))?);
+        let ways = [(bridge.try_clone()?, host.try_clone()?), (host, bridge)];
+        Ok(SlowCable(ways.map(|(from, to)| {
+            let delay = Arc::default();
+            let watched = Arc::downgrade(&delay);
+            thread::spawn(move || pass(&from, &to, &watched));
+            delay
+        })))
+    }
+
+    /// Sets the delay of the frames that come to the host, and of those that leave it.
+    pub fn set(&self, into: Delay, out: Delay) {
+        for (way, delay) in self.0.iter().zip([into, out]) {
+            *way.lock().unwrap_or_else(PoisonError::into_inner) = delay;
+        }
+    }
+}
+
+/// Opens a socket for the frames that arrive at a device. Each comes with the note that its checksum has yet to be computed.
+fn open(device: &str) -> Result<Socket> {
+    let socket = packet_socket(device, libc::ETH_P_ALL)?;
+    for option in [libc::PACKET_VNET_HDR, libc::PACKET_IGNORE_OUTGOING] {
+        let on: libc::c_int = 1;
+        // SAFETY: both options take an int, which lives until the call returns.
+        let failed = unsafe {
+            libc::setsockopt(socket.as_raw_fd(), libc::SOL_PACKET, option, (&raw const on).cast(), 4)
+        };
+        ensure!(failed == 0, "option {option} of a packet socket: {}", std::io::Error::last_os_error());
+    }
+    socket.set_recv_buffer_size(8 << 20)?;
+    socket.set_read_timeout(Some(Duration::from_millis(5)))?;
+    Ok(socket)
+}
+
+fn pass(mut from: &Socket, to: &Socket, delay: &Weak<Mutex<Delay>>) {
+    let (began, mut dice, mut buffer) = (Instant::now(), Dice::new(1), vec![0; 1 << 17]);
+    let mut waiting = BTreeMap::new();
+    for number in 0u64.. {
+        let Some(delay) = delay.upgrade() else { return };
+        if let Ok(length) = from.read(&mut buffer) {
+            let Delay { late, jitter, burst } = *delay.lock().unwrap_or_else(PoisonError::into_inner);
+            let due = (began.elapsed() + late + jitter * dice.below(1000) as u32 / 1000).as_millis();
+            waiting
+                .insert((due.next_multiple_of(burst.as_millis().max(1)), number), buffer[..length].to_vec());
+        }
+        while let Some(frame) =
+            waiting.first_entry().filter(|frame| frame.key().0 <= began.elapsed().as_millis())
+        {
+            // A port that is down loses the frame.
+            let _ = to.send(&frame.remove());
+        }
+    }
+}
