@@ -27,6 +27,13 @@ fn two_thousand_runs_break_no_promise() {
     assert!(counts.judged > 350, "{counts:?}");
 }
 
+/// In run 10030 connections live on a host that the definition in force does not name, while an heir answers for the dead.
+#[test]
+fn an_admin_breaks_no_promise() {
+    let summary = run_all(&Series { from: 10_000, admin: true, ..series(500) }, |_| {});
+    assert_eq!((summary.violations, summary.runs), (vec![], 500));
+}
+
 #[test]
 fn a_majority_is_never_excused() {
     let all = Series { partition: Some(Partition::Majority), ..series(300) };

@@ -271,10 +271,9 @@ impl Node {
         }
     }
 
-    /// The living peers that have connections of moved slices of `service`, with those slices.
+    /// The living hosts of any definition that have connections of moved slices of `service`, with those slices.
     fn movers(&self, service: &str) -> impl Iterator<Item = (&str, &SliceSet)> {
-        let alive = self.peers.iter().filter(|(_, peer)| peer.alive);
-        alive.filter_map(move |(host, peer)| Some((host.as_str(), peer.report.moving.get(service)?)))
+        self.all_living().filter_map(move |report| Some((report.host.as_str(), report.moving.get(service)?)))
     }
 }
 

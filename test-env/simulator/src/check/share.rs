@@ -63,8 +63,12 @@ impl Share {
         // The operator was warned that such a leave takes the majority away.
         let some_leave = plan.iter().filter(|p| leaves(p)).count() > 1;
         let silences = config.partition == Partition::Majority && some_leave;
+        // The lease of a host of the earlier release needs the answers of all, however late they are.
+        let needs_all = (0..config.hosts).any(|host| config.is_earlier_release(host))
+            && plan.iter().any(|p| matches!(p.fault, Fault::Port { .. }));
         let of = match plan {
             [] => Of::None,
+            _ if needs_all => Of::None,
             _ if silences || config.kind == Kind::Admin || are_heaped(config, plan) => Of::None,
             _ if plan.iter().all(|p| p.fault.is_order()) => Of::Operator,
             _ if culprits.count_ones() == 1 => Of::Lone(culprits.trailing_zeros() as usize),
