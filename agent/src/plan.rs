@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use crate::director::plan::VirtualService;
 use crate::director::{engine, ipvs, ipvs_table, synchronisation, timeouts};
-use crate::kernel::{HERE_TABLE, PROGRAMS_TABLE, SHARED_DEVICE, host_prefix};
+use crate::kernel::{HERE_TABLE, PROGRAMS_TABLE, host_prefix};
 use crate::setup;
 
 /// Plan for one host, with some hosts alive.
@@ -125,7 +125,7 @@ pub fn plan(definition: &Definition, host: &Host, alive: Vec<String>, wanted: Wa
         host: host.name.clone(),
         alive,
         link: Link {
-            name: SHARED_DEVICE.into(),
+            name: wanted.shared.clone(),
             kind: "macvlan",
             on: host.interface.clone(),
             mac: definition.mac.to_string(),

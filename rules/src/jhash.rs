@@ -16,7 +16,7 @@ const INITVAL: u32 = 0xdead_beef;
 ///
 /// The kernel loads its words in the byte order of the machine; this follows little-endian machines,
 /// which are the ones that a cluster may mix (all hosts must agree, and the definition's digest says so).
-fn jhash(key: &[u8], initval: u32) -> u32 {
+pub(crate) fn jhash(key: &[u8], initval: u32) -> u32 {
     let seed = INITVAL.wrapping_add(key.len() as u32).wrapping_add(initval);
     let (mut a, mut b, mut c) = (seed, seed, seed);
     let mut rest = key;

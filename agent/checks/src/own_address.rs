@@ -7,7 +7,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use nix::ifaddrs::getifaddrs;
-use onemac_definition::{GATEWAY_DEVICE, SHARED_DEVICE};
+use onemac_definition::is_agents_device;
 
 /// Mark of sockets whose packets for a shared address stay on this host, whoever serves.
 pub const HERE: u32 = u32::from_be_bytes(*b"here");
@@ -38,8 +38,7 @@ fn towards_clients(shared: IpAddr) -> io::Result<IpAddr> {
 
 /// The first address of that IP version on a device that is not onemac's.
 fn first(shared: IpAddr) -> Option<IpAddr> {
-    let ours = |name: &str| [SHARED_DEVICE, GATEWAY_DEVICE].contains(&name);
-    let addresses = getifaddrs().ok()?.filter(|it| !ours(&it.interface_name)).filter_map(|it| {
+    let addresses = getifaddrs().ok()?.filter(|it| !is_agents_device(&it.interface_name)).filter_map(|it| {
         let address = it.address?;
         let v4 = address.as_sockaddr_in().map(|v4| v4.ip().into());
         v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))

@@ -28,3 +28,9 @@ pub const MAX_SERVERS: usize = 256;
 pub const SHARED_DEVICE: &str = "onemac0";
 /// The device that the agent makes for the gateway of real servers.
 pub const GATEWAY_DEVICE: &str = "onemac1";
+
+/// Whether an agent makes a device of this name: one of the two above, or one with `-NAME` for a further agent of a host.
+#[must_use]
+pub fn is_agents_device(name: &str) -> bool {
+    matches!(name.split('-').next(), Some(SHARED_DEVICE | GATEWAY_DEVICE))
+}

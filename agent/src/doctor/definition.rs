@@ -10,9 +10,10 @@ use onemac_ipvs::Ipvs;
 use super::site::Site;
 use super::{Report, firewall, machine};
 use crate::director::engine;
+use crate::instance::names;
 use crate::kernel::inside::{self, Outside};
 use crate::kernel::link::{Links, ServiceDevice};
-use crate::kernel::{IPV6_MTU, SHARED_DEVICE, conflict, device_modes, ethtool, other_holder, sysctl, trial};
+use crate::kernel::{IPV6_MTU, conflict, device_modes, ethtool, other_holder, sysctl, trial};
 use crate::messages::Status;
 use crate::secret::Secrets;
 use crate::setup;
@@ -52,7 +53,7 @@ impl Site<'_> {
         self.check_gossip(report, &links).await;
         let service = match self.agent {
             // The agent follows a renamed device by itself, and warns.
-            Some(_) => links.below(SHARED_DEVICE).await.map(|device| device.and_then(|d| d.service().ok())),
+            Some(_) => links.below(&names().shared).await.map(|device| device.and_then(|d| d.service().ok())),
             None => links.service_device(&self.host.interface).await.map(Some),
         };
         match service {
@@ -119,7 +120,7 @@ impl Site<'_> {
         }
         match UdpSocket::bind(gossip) {
             // If the shared device exists, an agent runs and has the port.
-            Err(error) if self.agent.is_none() && !links.exists(SHARED_DEVICE).await.unwrap_or(false) => {
+            Err(error) if self.agent.is_none() && !links.exists(&names().shared).await.unwrap_or(false) => {
                 report.bad(
                     format!("an agent cannot listen for gossip at {gossip}"),
                     error.to_string(),
@@ -175,7 +176,7 @@ impl Site<'_> {
         if !guests.is_empty() {
             report.note(
                 format!("the guests of {} cannot use the shared addresses", guests.join(", ")),
-                format!("the kernel keeps what such devices on {name} send to each other, onemac0 among them, from the other hosts"),
+                format!("the kernel keeps what such devices on {name} send to each other, {} among them, from the other hosts", names().shared),
                 "give the guest a second card on a bridge of this host, or a bridge as `interface` (docs/devices.md)",
             );
         }
@@ -252,8 +253,15 @@ impl Site<'_> {
         let Some(wanted) = self.wanted(service) else { return };
         let hosts: Vec<IpAddr> = self.definition.hosts.iter().map(|host| host.gossip.ip()).collect();
 
-        let there = links.exists(SHARED_DEVICE).await.unwrap_or(false);
-        let held = links.refuse_foreign_device(SHARED_DEVICE).await;
+        if let Err(error) = links.refuse_other_instance(service).await {
+            report.bad(
+                "the service device is not free",
+                error.to_string(),
+                "give each agent a device of its own",
+            );
+        }
+        let there = links.exists(&names().shared).await.unwrap_or(false);
+        let held = links.refuse_foreign_device(&names().shared).await;
         let held = match held {
             Ok(()) => links.refuse_foreign_holders(vips).await,
             refused => refused,
@@ -266,7 +274,7 @@ impl Site<'_> {
         let root = nix::unistd::geteuid().is_root();
         match free {
             Ok(_) if there => report.note(
-                format!("{SHARED_DEVICE} is there already"),
+                format!("{} is there already", names().shared),
                 "an agent runs on this machine, or one was killed",
                 "`onemac doctor` without a file asks that agent; `onemac clean` removes what a killed one has left",
             ),

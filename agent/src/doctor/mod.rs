@@ -21,6 +21,7 @@ use serde_json::{Map, Value};
 pub use self::site::Site;
 use crate::control::client;
 use crate::failure::{Failure, Result};
+use crate::instance::names;
 use crate::kernel::link::{Links, ServiceDevice};
 use crate::messages::{Status, Warning};
 use crate::setup;
@@ -125,14 +126,18 @@ pub async fn running(run_dir: &Path) -> Result<Examination> {
             report.bad(
                 "no agent runs here",
                 why,
-                "systemctl start onemac; `onemac doctor FILE` tells what would keep it from starting",
+                format!(
+                    "systemctl start {}; `onemac doctor FILE` tells what would keep it from starting",
+                    names().unit
+                ),
             );
             machine::check(&mut report, None);
             machine::try_kernel(&mut report);
             return Ok(Examination { report, agent_missing: true });
         }
         Err(Failure::Failed(why)) => {
-            let advice = if geteuid().is_root() { "systemctl restart onemac" } else { "run this as root" };
+            let restart = format!("systemctl restart {}", names().unit);
+            let advice = if geteuid().is_root() { &restart } else { "run this as root" };
             report.bad("the agent does not answer", why, advice);
             machine::check(&mut report, None);
             return Ok(Examination { report, agent_missing: false });

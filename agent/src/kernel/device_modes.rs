@@ -78,7 +78,7 @@ fn faults(modes: &[Mode], bridges_call_rules: bool) -> Vec<Warning> {
         )),
         Mode { name, feeds_macvlans: true, .. } => Some(Warning::new(
             format!(
-                "the card {name} hands clients' frames to onemac0 by itself, past onemac's rules: this host serves nobody"
+                "the card {name} hands clients' frames to the shared device by itself, past onemac's rules: this host serves nobody"
             ),
             format!("ethtool -K {name} {} off, then `onemac restart`", ethtool::TO_MACVLANS),
         )),

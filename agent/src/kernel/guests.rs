@@ -6,10 +6,10 @@ use futures_util::TryStreamExt;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage};
+use onemac_definition::is_agents_device;
 use onemac_rules::MacAddr;
 
 use super::link::{Links, device};
-use super::{GATEWAY_DEVICE, SHARED_DEVICE};
 use crate::failure::Result;
 
 impl Links {
@@ -20,8 +20,7 @@ impl Links {
         let known: BTreeSet<MacAddr> = links.iter().filter_map(|link| device(link).mac).collect();
         let is_on = |link: &&LinkMessage| link.attributes.contains(&LinkAttribute::Link(index));
         let here = links.iter().filter(is_on).filter(|link| is_sibling(link)).map(|link| device(link).name);
-        let mut names: Vec<String> =
-            here.filter(|name| ![SHARED_DEVICE, GATEWAY_DEVICE].contains(&name.as_str())).collect();
+        let mut names: Vec<String> = here.filter(|name| !is_agents_device(name)).collect();
         let request = self.handle().neighbours().get().set_address_family(AddressFamily::Bridge);
         let _alone = self.alone().await;
         let heard: Vec<NeighbourMessage> = request.execute().try_collect().await.unwrap_or_default();

@@ -24,13 +24,14 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use tokio::sync::watch;
 
 use onemac_core::sight::PerVersion;
+use onemac_definition::is_agents_device;
 use onemac_rules::INSIDE_MAX;
 
 use super::netfilter::Netfilter;
 use super::reverse_path::ReversePath;
 use super::way_back::{WayBack, Ways, either};
-use super::{GATEWAY_DEVICE, SHARED_DEVICE};
 use crate::failure::{Failure, Result};
+use crate::instance::names;
 use crate::warnings::Warnings;
 
 /// Key of the warning about a host without an own IPv6 address.
@@ -88,6 +89,8 @@ struct Facts {
     global_v6: BTreeSet<u32>,
     /// Gateways, each with the device that leads to it.
     gateways: BTreeSet<(u32, IpAddr)>,
+    /// Devices on which other instances serve: they lead to several hosts.
+    of_others: BTreeSet<u32>,
 }
 
 impl Facts {
@@ -100,7 +103,7 @@ impl Facts {
 
     /// Whether this host has only shared addresses from which to ask machines elsewhere by IPv6.
     fn lacks_own_v6(&self, outside: &Outside) -> bool {
-        let is_own = |device: &&Device| ![SHARED_DEVICE, GATEWAY_DEVICE].contains(&device.name.as_str());
+        let is_own = |device: &&Device| !is_agents_device(&device.name);
         let mut own = self.devices.iter().filter(is_own);
         outside.shared.iter().any(IpAddr::is_ipv6)
             && !self.default.v6.is_empty()
@@ -292,7 +295,7 @@ fn judge(facts: &Facts, outside: &Outside) -> BTreeSet<u32> {
     facts
         .devices
         .iter()
-        .filter(|d| d.index != outside.service && d.name != SHARED_DEVICE && d.master.is_none())
+        .filter(|d| d.index != outside.service && !facts.of_others.contains(&d.index) && d.master.is_none())
         .filter(|d| leads_nowhere_else(d) && !facts.ways_out.contains(&d.index))
         .filter(|d| of(d.index).next().is_some() && of(d.index).all(is_apart))
         .map(|d| d.index)
@@ -304,6 +307,8 @@ async fn read_facts(handle: &Handle) -> Result<Facts> {
     let links: Vec<LinkMessage> =
         handle.link().get().execute().try_collect().await.map_err(|e| cannot("list the devices", e))?;
     facts.devices = links.iter().map(device).collect();
+    let others = links.iter().map(super::link::device).filter(|made| names().is_others(&made.name));
+    facts.of_others = others.filter_map(|made| made.macvlan_on).collect();
     let addresses: Vec<AddressMessage> =
         handle.address().get().execute().try_collect().await.map_err(|e| cannot("list the addresses", e))?;
     facts.on_link.extend(addresses.iter().filter_map(subnet));
@@ -428,7 +433,7 @@ mod tests {
         let mut facts = Facts {
             devices: vec![
                 device(SERVICE, "eth0", None, None),
-                device(3, SHARED_DEVICE, Some(InfoKind::MacVlan), None),
+                device(3, "onemac0", Some(InfoKind::MacVlan), None),
                 device(OTHER, "other", kind, None),
             ],
             on_link: ["192.0.2.11/24", "2001:db8::11/64"].iter().map(on_link(SERVICE)).collect(),
@@ -437,6 +442,7 @@ mod tests {
             link_local: BTreeSet::new(),
             global_v6: BTreeSet::new(),
             gateways: BTreeSet::new(),
+            of_others: BTreeSet::new(),
         };
         facts.on_link.extend(subnets.iter().map(on_link(OTHER)));
         facts
@@ -487,6 +493,9 @@ mod tests {
         let mut way_out = veth(&["172.17.0.1/16"]);
         way_out.ways_out.insert(OTHER);
         assert!(!is_inside(&way_out), "a gateway is there");
+        let mut served = veth(&["172.17.0.1/16"]);
+        served.of_others.insert(OTHER);
+        assert!(!is_inside(&served), "another instance serves there");
         let mut part = veth(&["172.17.0.1/16"]);
         part.devices[2].master = Some(9);
         assert!(!is_inside(&part), "a part of another device");

@@ -26,8 +26,9 @@ use rtnetlink::{Handle, LinkMacVlan, LinkUnspec, MulticastGroup, new_connection,
 use tokio::runtime;
 
 use super::attached::Attached;
-use super::{SHARED_DEVICE, host_prefix};
+use super::host_prefix;
 use crate::failure::{Failure, Result};
+use crate::instance::{names, whose};
 
 /// Lifetime without an end (RFC 4861, 4.6.2).
 const FOREVER: u32 = u32::MAX;
@@ -220,13 +221,19 @@ impl Links {
 
     /// Describes in a sentence the other device of this host that holds a shared address.
     pub async fn foreign_holder(&self, vips: &[IpAddr]) -> Result<Option<String>> {
-        let ours = self.find(SHARED_DEVICE).await?.map(|l| l.header.index);
+        let ours = self.find(&names().shared).await?.map(|l| l.header.index);
         for message in self.addresses(None).await? {
             let Some(address) = address_of(&message).filter(|a| vips.contains(a)) else { continue };
             if Some(message.header.index) != ours {
                 let links = self.all().await?;
                 let device = links.iter().find(|l| l.header.index == message.header.index).and_then(name_of);
                 let device = device.unwrap_or_else(|| format!("number {}", message.header.index));
+                if names().is_others(&device) {
+                    let whose = whose(&device);
+                    return Ok(Some(format!(
+                        "the shared address {address} is already in another definition: take it out of one; {whose}"
+                    )));
+                }
                 let prefix = message.header.prefix_len;
                 return Ok(Some(format!(
                     "the shared address {address} is already on this host's device {device}, which would \
@@ -265,6 +272,7 @@ impl Links {
             }
             self.remove(name).await?;
         }
+        self.refuse_other_instance(on).await?;
         let message = LinkMacVlan::new(name, on.index, MacVlanMode::Bridge)
             .address(mac.to_vec())
             .alias("onemac")
@@ -434,6 +442,22 @@ impl Links {
             ))),
             _ => Ok(()),
         }
+    }
+
+    /// Returns the name of the device that another instance has made on this one.
+    pub async fn other_instance(&self, index: u32) -> Result<Option<String>> {
+        let is_it = |made: &Device| made.macvlan_on == Some(index) && names().is_others(&made.name);
+        Ok(self.all().await?.iter().map(device).find(is_it).map(|made| made.name))
+    }
+
+    /// Fails if another instance serves on this device.
+    pub async fn refuse_other_instance(&self, on: &ServiceDevice) -> Result<()> {
+        let Some(other) = self.other_instance(on.index).await? else { return Ok(()) };
+        Err(Failure::failed(format_args!(
+            "{} has an agent already: put the addresses of one device into one definition, or name another `interface`; {}",
+            on.name,
+            whose(&other)
+        )))
     }
 
     /// Removes the shared device if onemac made it; returns whether it did.

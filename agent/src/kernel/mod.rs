@@ -16,6 +16,7 @@ mod gate;
 mod guests;
 pub mod inside;
 pub mod link;
+pub mod lock;
 mod membership;
 pub mod netfilter;
 mod own_programs;
@@ -48,8 +49,8 @@ pub use self::packet_path::{IPV6_MTU, PathState};
 use self::reverse_path::ReversePath;
 use self::way_back::WayBack;
 use crate::failure::{Failure, Result};
+use crate::instance::{has_others, names};
 use crate::warnings::Warnings;
-pub use onemac_definition::{GATEWAY_DEVICE, SHARED_DEVICE};
 
 /// Devices, rules and settings that an agent has made in the kernel.
 pub struct Kernel {
@@ -103,22 +104,23 @@ impl Kernel {
         let service = links.service_device(&named).await;
         // The service device was renamed while an earlier run served: the one below the shared device is still right. A named
         // device that exists but is down is no reason to take another.
-        let service = match (service, links.below(SHARED_DEVICE).await?) {
+        let service = match (service, links.below(&names().shared).await?) {
             (Err(_), Some(device)) if !links.exists(&named).await? => device.service(),
             (service, _) => service,
         }?;
         let wanted = Wanted { device: service.name.clone(), device_mac: service.mac, ..wanted };
-        links.refuse_foreign_device(SHARED_DEVICE).await?;
+        links.refuse_foreign_device(&names().shared).await?;
+        links.refuse_other_instance(&service).await?;
         // A host that already has the addresses asked before it took them. Ending now would break its connections; the status
         // reports a machine that has taken an address since.
         let mut held_by = None;
-        if !take_over || !links.exists(SHARED_DEVICE).await? {
+        if !take_over || !links.exists(&names().shared).await? {
             links.refuse_foreign_holders(&wanted.vips).await?;
             held_by = conflict::refuse_address_conflict(&wanted).await?.map(|mac| mac.0);
         }
 
         if let Some(gateway) = &wanted.gateway
-            && !links.exists(GATEWAY_DEVICE).await?
+            && !links.exists(&names().gateway).await?
         {
             // The same checks on the servers' side.
             links.refuse_foreign_holders(&gateway.addresses).await?;
@@ -131,15 +133,18 @@ impl Kernel {
         let mut wanted = Wanted { inside: inside::devices(&outside).await?, ..wanted };
 
         // The rules name the devices that the agent makes, so the devices come first, and stay down.
+        // Of two instances that start on one device at the same moment, the second must see the first.
+        let common = lock::Lock::take_common();
         let gateway = renew_gateway(&links, &mut wanted).await?;
         let mac = shared_device_mac(wanted.cluster_mac);
-        let (shared, new) = match links.shared_device(SHARED_DEVICE, &service, mac.0).await {
+        let (shared, new) = match links.shared_device(&names().shared, &service, mac.0).await {
             Ok(made) => made,
             Err(error) => {
-                let _ = links.remove(GATEWAY_DEVICE).await;
+                let _ = links.remove(&names().gateway).await;
                 return Err(error);
             }
         };
+        drop(common);
         let gate = Gate::default();
         gate.stand_on(packet_path::indices(&shared, &gateway));
         let part = Shared { gate: gate.clone(), warnings: warnings.clone(), ..Shared::default() };
@@ -151,11 +156,11 @@ impl Kernel {
                 // Rules that did not read back as wanted are removed, unless an earlier run's device needs their mask: then that
                 // device is taken down.
                 if new {
-                    let _ = links.remove(GATEWAY_DEVICE).await;
-                    let _ = links.remove(SHARED_DEVICE).await;
+                    let _ = links.remove(&names().gateway).await;
+                    let _ = links.remove(&names().shared).await;
                     let _ = netfilter::remove_left_over().await;
                 } else if let Err(error) = gate.close(&wanted.vips) {
-                    tracing::error!("cannot take {SHARED_DEVICE} down: {error}");
+                    tracing::error!("cannot take {} down: {error}", names().shared);
                 }
                 return Err(error);
             }
@@ -305,9 +310,10 @@ impl Kernel {
         if let Ok(Some(device)) = self.links.by_index(service.index).await {
             xdp::detach(&self.links, &device).await;
         }
+        let gateway = self.links.remove(&names().gateway).await;
+        let device = gateway.and(self.links.remove(&names().shared).await).map(drop);
+        // After the device: of two instances that end at the same moment, one must find itself the last.
         let ways_out = self.links.forget_ways_out(&[]).await;
-        let gateway = self.links.remove(GATEWAY_DEVICE).await;
-        let device = gateway.and(self.links.remove(SHARED_DEVICE).await).map(drop);
         // The rules that mask the device must stand for as long as it exists.
         let rules = match &device {
             Ok(()) => self.netfilter.remove().await,
@@ -322,8 +328,8 @@ impl Kernel {
 /// it come first.
 async fn renew_gateway(links: &Links, wanted: &mut Wanted) -> Result<Option<(ServiceDevice, Device)>> {
     match wanted.gateway {
-        Some(_) => links.refuse_foreign_device(GATEWAY_DEVICE).await?,
-        None => drop(links.remove(GATEWAY_DEVICE).await?),
+        Some(_) => links.refuse_foreign_device(&names().gateway).await?,
+        None => drop(links.remove(&names().gateway).await?),
     }
     packet_path::gateway_device(links, wanted).await
 }
@@ -343,13 +349,15 @@ pub async fn clean(run_dir: &Path, warnings: &Warnings) -> Result<Cleaned> {
     let mut sysctls = sysctl::Changed::load(run_dir, warnings)?;
     let links = Links::open()?;
     for device in links.with_xdp().await? {
-        xdp::detach(&links, &device).await;
+        if links.other_instance(device.index).await?.is_none() {
+            xdp::detach(&links, &device).await;
+        }
     }
+    links.remove(&names().gateway).await?;
+    let device = links.remove(&names().shared).await?;
     links.forget_ways_out(&[]).await?;
-    links.remove(GATEWAY_DEVICE).await?;
-    let device = links.remove(SHARED_DEVICE).await?;
     let rules = netfilter::remove_left_over().await?;
-    let settings = sysctls.paths();
+    let settings = if has_others() { Vec::new() } else { sysctls.paths() };
     sysctls.restore()?;
     Ok(Cleaned { device, rules, settings })
 }

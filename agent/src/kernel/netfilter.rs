@@ -18,7 +18,7 @@ use mnl::{Bus, Socket};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use onemac_core::node::Sources;
 use onemac_core::time::Time;
-use onemac_rules::netlink::{Error, Netfilter as Rules};
+use onemac_rules::netlink::Error;
 use onemac_rules::{Forward, MacAddr, Probed, Service, SliceState, Wanted};
 use tokio::sync::{Notify, mpsc as answers, oneshot};
 
@@ -27,6 +27,7 @@ use self::thread_state::State;
 use super::gate::Gate;
 use super::xdp::Sieve;
 use crate::failure::{Failure, Result};
+use crate::instance;
 use crate::warnings::Warnings;
 
 /// `NFNLGRP_NFTABLES` of linux/netfilter/nfnetlink.h as a mask: the group that reports every committed change.
@@ -236,7 +237,7 @@ impl Netfilter {
 
 /// Removes the rules that a dead agent left; returns whether there were any.
 pub async fn remove_left_over() -> Result<bool> {
-    let removed = tokio::task::spawn_blocking(|| Rules::open()?.remove()).await;
+    let removed = tokio::task::spawn_blocking(|| instance::rules()?.remove()).await;
     removed.map_err(|_| thread_gone())?.map_err(Failure::failed)
 }
 

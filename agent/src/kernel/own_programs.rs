@@ -16,7 +16,9 @@ use rtnetlink::{IpVersion, RouteMessageBuilder};
 
 use super::host_prefix;
 use super::link::{Links, ServiceDevice, netlink_failure};
+use super::lock::Lock;
 use crate::failure::{Failure, Result};
+use crate::instance::{has_others, names};
 
 const _: () = assert!(HERE == onemac_checks::HERE && CHECKS_GROUP == onemac_checks::GROUP);
 
@@ -63,10 +65,12 @@ impl Links {
         Ok(())
     }
 
-    /// Removes the ways out to all shared addresses but these; without any, the routing rules too.
+    /// Removes the ways out to all shared addresses but these and those of other instances; without any, the routing rules too.
     pub async fn forget_ways_out(&self, but: &[IpAddr]) -> Result<()> {
+        let others = self.held_addresses().await?.into_iter().filter(|(_, device)| names().is_others(device));
+        let kept: Vec<IpAddr> = others.map(|(address, _)| address).chain(but.iter().copied()).collect();
         for is_ipv4 in [true, false] {
-            if but.is_empty() {
+            if but.is_empty() && !has_others() {
                 for rule in ours(is_ipv4) {
                     // An error means that there is none left.
                     while self.handle().rule().del(rule.clone()).execute().await.is_ok() {}
@@ -79,7 +83,7 @@ impl Links {
                 self.handle().route().get(all).execute().try_collect::<Vec<_>>().await
             };
             for route in routes.map_err(|e| failure(&e))? {
-                let Some((vip, device)) = is_ours(&route).filter(|(vip, _)| !but.contains(vip)) else {
+                let Some((vip, device)) = is_ours(&route).filter(|(vip, _)| !kept.contains(vip)) else {
                     continue;
                 };
                 self.handle().route().del(route).execute().await.map_err(|e| failure(&e))?;
@@ -99,6 +103,8 @@ impl Links {
     /// Puts our routing rules before the one for the host's own addresses. The kernel puts a new rule behind those of the same
     /// priority, so that one is added again behind ours before the first goes: the host is never without it.
     async fn put_first(&self, is_ipv4: bool) -> Result<()> {
+        // Two instances at once would remove the kernel's rule more often than they add it.
+        let _common = Lock::take_common()?;
         let version = if is_ipv4 { IpVersion::V4 } else { IpVersion::V6 };
         let rules: Vec<RuleMessage> = {
             let _alone = self.alone().await;

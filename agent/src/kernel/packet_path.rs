@@ -19,10 +19,11 @@ use tokio::time::MissedTickBehavior;
 
 use super::link::{Device, Events, Links, ServiceDevice};
 use super::membership::Membership;
-use super::{GATEWAY_DEVICE, Kernel, SHARED_DEVICE, sysctl};
+use super::{Kernel, sysctl};
 use crate::director::neighbours;
 use crate::events::{Kind, News};
 use crate::failure::{Failure, Result};
+use crate::instance::names;
 
 /// Interval of full checks. They are needed besides the notifications: the kernel sends none for changed settings, and some may
 /// be lost.
@@ -164,9 +165,14 @@ impl Kernel {
         let index = shared.index;
         let (mtu, mut held) = (path.service.mtu, addresses(&path.wanted));
         held.retain(|address| takes_v6 || address.is_ipv4());
-        let mut all = vec![Made { name: SHARED_DEVICE, device: shared, mtu, addresses: held }];
+        let mut all = vec![Made { name: &names().shared, device: shared, mtu, addresses: held }];
         if let Some(((on, device), wanted)) = gateway.zip(path.wanted.gateway.as_ref()) {
-            all.push(Made { name: GATEWAY_DEVICE, device, mtu: on.mtu, addresses: wanted.addresses.clone() });
+            all.push(Made {
+                name: &names().gateway,
+                device,
+                mtu: on.mtu,
+                addresses: wanted.addresses.clone(),
+            });
         }
         for Made { name, device, mtu, .. } in &all {
             if !device.arp || device.mtu != *mtu {
@@ -192,8 +198,8 @@ impl Kernel {
             self.netfilter.open().await?;
         }
         let cluster_mac = path.wanted.cluster_mac;
-        if cluster_mac.is_group() && self.links.hear_group(SHARED_DEVICE, index, cluster_mac).await? {
-            repairs.push(format!("{SHARED_DEVICE} did not hear {cluster_mac}"));
+        if cluster_mac.is_group() && self.links.hear_group(&names().shared, index, cluster_mac).await? {
+            repairs.push(format!("{} did not hear {cluster_mac}", names().shared));
         }
         for Made { name, device, addresses, .. } in &all {
             repairs.extend(self.links.set_addresses(name, device.index, addresses).await?);
@@ -269,14 +275,14 @@ impl Kernel {
             && found.macvlan_on.is_some()
             && found.mac == Some(mac)
         {
-            if found.macvlan_on == Some(service.index) && found.name == SHARED_DEVICE {
+            if found.macvlan_on == Some(service.index) && found.name == names().shared {
                 return Ok(found);
             }
             self.links.remove(&found.name).await?;
         }
-        let (device, new) = self.links.shared_device(SHARED_DEVICE, service, mac.0).await?;
+        let (device, new) = self.links.shared_device(&names().shared, service, mac.0).await?;
         if new {
-            repairs.push(format!("{SHARED_DEVICE} was gone"));
+            repairs.push(format!("{} was gone", names().shared));
         }
         Ok(device)
     }
@@ -308,10 +314,10 @@ impl Kernel {
                     events = None;
                 }
                 let (of, named) = interest.clone().unwrap_or_default();
-                let names = [named.as_str(), SHARED_DEVICE];
+                let watched = [named.as_str(), &names().shared];
                 tokio::select! {
                     _ = tick.tick() => {}
-                    goes_on = news(&mut events, &of, &names), if interest.is_some() => {
+                    goes_on = news(&mut events, &of, &watched), if interest.is_some() => {
                         if !goes_on {
                             // The socket is lost, and perhaps notifications with it: the next check opens another.
                             events = None;
@@ -463,7 +469,7 @@ pub(super) async fn gateway_device(
     let Some(gateway) = &mut wanted.gateway else { return Ok(None) };
     let on = servers_device(links, gateway).await?;
     gateway.device_mac = on.mac;
-    let (device, _) = links.shared_device(GATEWAY_DEVICE, &on, gateway.mac.0).await?;
+    let (device, _) = links.shared_device(&names().gateway, &on, gateway.mac.0).await?;
     Ok(Some((on, device)))
 }
 
@@ -514,7 +520,7 @@ async fn forwarding(wanted: &Wanted) -> Result<Vec<Sysctl>> {
 /// Returns the settings of the devices that the agent has made, and those of the devices below them and of the host.
 fn settings(wanted: &Wanted, takes_v6: bool) -> (Vec<Sysctl>, Vec<Sysctl>) {
     let of_made = |path: &str| {
-        [SHARED_DEVICE, GATEWAY_DEVICE].iter().any(|device| path.contains(&format!("/{device}/")))
+        [&names().shared, &names().gateway].iter().any(|device| path.contains(&format!("/{device}/")))
     };
     onemac_rules::sysctl::of(wanted, takes_v6).into_iter().partition(|s| of_made(&s.path))
 }

@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use onemac_rules::sysctl::Sysctl;
 use serde::{Deserialize, Serialize};
 
+use super::lock::{Lock, common_file};
 use crate::failure::{Failure, Result};
-use crate::files;
 use crate::warnings::Warnings;
+use crate::{files, instance};
 
 /// Former values of the settings that outlive the agent. Kept in the run directory, so that `onemac clean` can restore them after
 /// an agent was killed.
@@ -44,7 +45,10 @@ impl Changed {
     /// Loads the settings that an earlier run in this directory changed and did not restore. An unreadable file is moved aside:
     /// its contents are lost in any case.
     pub fn load(run_dir: &Path, warnings: &Warnings) -> Result<Self> {
-        let file = run_dir.join("sysctls.json");
+        Self::of_file(run_dir.join("sysctls.json"), warnings)
+    }
+
+    fn of_file(file: PathBuf, warnings: &Warnings) -> Result<Self> {
         let nothing = Changed { file: file.clone(), former: Vec::new() };
         let Ok(text) = fs::read(&file) else { return Ok(nothing) };
         let record: Record = match serde_json::from_slice(&text) {
@@ -135,8 +139,36 @@ impl Changed {
         self.save().inspect_err(|_| self.former = before)
     }
 
-    /// Restores the former values, except those that another program has changed since.
+    /// Restores the former values, except those that another program has changed since. Other instances rely on settings that
+    /// they found made, so the values are left to the last one.
     pub fn restore(&mut self) -> Result<()> {
+        // Two instances may end at the same moment. A lock that cannot be had is no reason to restore nothing.
+        let _common = Lock::take_common();
+        let mut left = Self::of_file(common_file("sysctls")?, &Warnings::default())?;
+        if instance::has_others() {
+            left.take_from(self);
+            left.save()?;
+        } else if instance::devices().is_empty() {
+            self.take_from(&mut left);
+            return self.write_former().and(left.write_former());
+        }
+        self.write_former()
+    }
+
+    /// Takes another list's former values. Two changes of one setting in a row become one.
+    fn take_from(&mut self, other: &mut Self) {
+        for new in std::mem::take(&mut other.former) {
+            match self.former.iter_mut().find(|known| known.path == new.path) {
+                Some(known) if known.now == new.was => known.now = new.now,
+                Some(known) if known.was == new.now => known.was = new.was,
+                Some(_) => {}
+                None => self.former.push(new),
+            }
+        }
+    }
+
+    /// Writes the former values and removes their file.
+    fn write_former(&mut self) -> Result<()> {
         let mut failure = Ok(());
         for former in std::mem::take(&mut self.former).into_iter().rev() {
             match read(&former.path) {

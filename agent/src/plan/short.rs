@@ -3,6 +3,7 @@
 use std::fmt::Write;
 
 use super::{Link, Plan};
+use crate::instance::names;
 use crate::names::some;
 
 impl Plan {
@@ -25,7 +26,8 @@ impl Plan {
         for (number, (service, by)) in self.forwarded_by.iter().enumerate() {
             row(if number == 0 { "forwarded" } else { "" }, &format!("{service}: {by}"));
         }
-        text += "\nrules      in tables named onemac; those of others are not touched\n";
+        let _ =
+            writeln!(text, "\nrules      in tables named {}; those of others are not touched", names().table);
         let width = self.hooks.iter().map(|hook| hook.place.len()).max().unwrap_or(0);
         for hook in &self.hooks {
             let _ = writeln!(text, "  {:width$}  {}", hook.place, hook.purpose);

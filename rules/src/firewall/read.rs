@@ -10,7 +10,7 @@ use super::{
     step::{Step, Verdict},
 };
 use crate::{
-    model::{Family, TABLE},
+    model::{Family, is_agents_table},
     netlink::{
         Error, Home, Netfilter, Socket,
         read::{self, bytes, text},
@@ -40,7 +40,7 @@ fn firewall(socket: &mut Socket) -> Result<Firewall, Error> {
     for (family, sees) in
         [(Family::Inet, [true, true]), (Family::Ip, [true, false]), (Family::Ip6, [false, true])]
     {
-        for name in read::tables(socket, family)?.iter().filter(|name| *name != TABLE) {
+        for name in read::tables(socket, family)?.iter().filter(|name| !is_agents_table(name)) {
             let home = Home { family, table: name };
             let chains = read::chains(socket, home)?;
             let mut table = Table { name: home.to_string(), sees, ..Table::default() };

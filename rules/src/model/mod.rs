@@ -13,8 +13,13 @@ use std::{
 
 pub use self::rule::*;
 
-/// Name of the project's tables; every object that onemac makes in nftables is inside a table of this name.
+/// Name of an agent's tables, which hold every object that it makes in nftables. Further agents of a host add `-NAME`.
 pub const TABLE: &str = "onemac";
+
+/// Whether a table of this name belongs to any agent.
+pub fn is_agents_table(name: &str) -> bool {
+    name.split('-').next() == Some(TABLE)
+}
 
 /// An Ethernet address, six bytes as on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

@@ -41,12 +41,8 @@ pub(crate) use self::{
 };
 use crate::model::*;
 
-/// All tables that onemac may ever have made; [`Netfilter::remove`] removes them.
-const OWN_TABLES: &[Home<'static>] = &[
-    Home { family: Family::Netdev, table: TABLE },
-    Home { family: Family::Inet, table: TABLE },
-    Home { family: Family::Arp, table: TABLE },
-];
+/// Families of all tables that onemac may ever have made; [`Netfilter::remove`] removes them.
+const FAMILIES: [Family; 3] = [Family::Netdev, Family::Inet, Family::Arp];
 
 /// Maximum number of reads, each started over because another program committed meanwhile.
 const READ_ATTEMPTS: u32 = 10;
@@ -56,6 +52,8 @@ pub struct Netfilter {
     pub(crate) socket: Socket,
     pub(crate) commits: Commits,
     pub(crate) frames: Frames,
+    /// Name of our tables.
+    table: &'static str,
 }
 
 impl Netfilter {
@@ -66,7 +64,17 @@ impl Netfilter {
 
     /// Opens another connection, for another thread: a commit of one is no disturbance for the other.
     pub fn beside(commits: Commits) -> Result<Self, Error> {
-        Ok(Self { socket: Socket::open()?, commits, frames: Frames::default() })
+        Ok(Self { socket: Socket::open()?, commits, frames: Frames::default(), table: TABLE })
+    }
+
+    /// Takes the tables of this name for ours, in place of [`TABLE`].
+    pub fn named(self, table: &'static str) -> Self {
+        Self { table, ..self }
+    }
+
+    /// Our table of a family.
+    pub(crate) fn home(&self, family: Family) -> Home<'static> {
+        Home { family, table: self.table }
     }
 
     /// The count of transactions, for a connection [`beside`](Self::beside) this one.
@@ -98,7 +106,7 @@ impl Netfilter {
         for device in hooks.filter_map(Hook::device) {
             device_index(device)?;
         }
-        let superfluous = self.there(&unwanted(ruleset))?;
+        let superfluous = self.there(Some(ruleset))?;
         let found = match self.steadily(|socket| read_tables(socket, ruleset)) {
             Ok((found, _)) => found,
             // Tables that cannot be read cannot be repaired, so they are made anew.
@@ -153,7 +161,7 @@ impl Netfilter {
             let before = self.commits.now(&mut self.socket)?;
             let Some(found) = uninterrupted(read_tables(&mut self.socket, ruleset))? else { continue };
             let mut differences: Vec<_> =
-                self.there(&unwanted(ruleset))?.into_iter().map(compare::superfluous).collect();
+                self.there(Some(ruleset))?.into_iter().map(compare::superfluous).collect();
             for (table, found) in ruleset.tables.iter().zip(&found) {
                 differences.extend(compare::table(table, found.as_ref())?);
             }
@@ -202,12 +210,12 @@ impl Netfilter {
 
     /// Whether any of our tables is there.
     pub fn exists(&mut self) -> Result<bool, Error> {
-        Ok(!self.there(OWN_TABLES)?.is_empty())
+        Ok(!self.there(None)?.is_empty())
     }
 
     /// Removes our tables, in one transaction; returns whether there were any.
     pub fn remove(&mut self) -> Result<bool, Error> {
-        let there = self.there(OWN_TABLES)?;
+        let there = self.there(None)?;
         if there.is_empty() {
             return Ok(false);
         }
@@ -217,12 +225,13 @@ impl Netfilter {
         Ok(true)
     }
 
-    /// Returns the tables that exist in the kernel.
-    fn there(&mut self, tables: &[Home<'static>]) -> Result<Vec<Home<'static>>, Error> {
+    /// Returns our tables that exist in the kernel, except those of a ruleset.
+    fn there(&mut self, except: Option<&Ruleset>) -> Result<Vec<Home<'static>>, Error> {
         let mut there = Vec::new();
-        for home in tables {
-            if read::table_userdata(&mut self.socket, *home)?.is_some() {
-                there.push(*home);
+        for home in FAMILIES.map(|family| self.home(family)) {
+            let is_wanted = except.is_some_and(|ruleset| ruleset.table(home.family, home.table).is_some());
+            if !is_wanted && read::table_userdata(&mut self.socket, home)?.is_some() {
+                there.push(home);
             }
         }
         Ok(there)
@@ -281,12 +290,6 @@ pub(crate) fn uninterrupted<T>(read: Result<T, Error>) -> Result<Option<T>, Erro
 /// Reads each table of a ruleset from the kernel; `None` for one that is missing.
 fn read_tables(socket: &mut Socket, ruleset: &Ruleset) -> Result<Vec<Option<read::Found>>, Error> {
     ruleset.tables.iter().map(|table| read::table(socket, Home::from(table))).collect()
-}
-
-/// Our tables that are not in this ruleset.
-fn unwanted(ruleset: &Ruleset) -> Vec<Home<'static>> {
-    let wanted = |home: &Home<'_>| ruleset.table(home.family, home.table).is_some();
-    OWN_TABLES.iter().filter(|home| !wanted(home)).copied().collect()
 }
 
 fn device_index(device: &str) -> Result<u32, Error> {

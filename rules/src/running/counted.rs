@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::SERVICE;
 use crate::{
+    model::Family,
     netlink::{Error, Netfilter, read},
     wanted::{DELIVERED, RELAYS, SLICES, kind_and_service},
 };
@@ -23,7 +23,8 @@ impl Netfilter {
     /// Reads the counts by service; empty if there are no rules. The counters are read one after the other, while packets come.
     pub fn counted(&mut self) -> Result<BTreeMap<String, Counted>, Error> {
         let mut services: BTreeMap<String, Counted> = BTreeMap::new();
-        read::each_counter(&mut self.socket, SERVICE, &mut |chain, names, counter| {
+        let home = self.home(Family::Netdev);
+        read::each_counter(&mut self.socket, home, &mut |chain, names, counter| {
             for name in names {
                 let (kind, service) = kind_and_service(name);
                 let (service, count): (_, fn(&mut Counted) -> &mut u64) = match kind {

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::{
-    model::{Data, Family, TABLE},
+    model::{Data, Family},
     netlink::{Error, Home, Netfilter, RawElement, read},
     wanted::{
         CONNECTIONS4, CONNECTIONS6, Forward, INHERITED4, INHERITED6, MORE_CONNECTIONS4, MORE_CONNECTIONS6,
@@ -47,18 +47,16 @@ pub struct Forwarded {
     pub full_percent: u64,
 }
 
-const NETDEV: Home<'static> = Home { family: Family::Netdev, table: TABLE };
-const INET: Home<'static> = Home { family: Family::Inet, table: TABLE };
-
 impl Netfilter {
     /// TCP connections whose frames go to real servers without translation ([`Forwarding::Direct`](crate::Forwarding)).
     pub fn forwarded(&mut self) -> Result<Forwarded, Error> {
-        let sets = read::sets(&mut self.socket, NETDEV)?;
+        let home = self.home(Family::Netdev);
+        let sets = read::sets(&mut self.socket, home)?;
         let mut found = Forwarded::default();
         for maps in [[CONNECTIONS4, MORE_CONNECTIONS4], [CONNECTIONS6, MORE_CONNECTIONS6]] {
             let (mut remembered, mut room) = (0, 0);
             for map in sets.iter().filter(|set| maps.contains(&set.name.as_str())) {
-                let elements = read::elements(&mut self.socket, NETDEV, &map.name)?;
+                let elements = read::elements(&mut self.socket, home, &map.name)?;
                 remembered += elements.len() as u64;
                 room += u64::from(map.size.unwrap_or(0));
                 for (kept, ends) in elements.iter().filter_map(|(key, e)| connection(key, e.data.as_deref()?))
@@ -73,7 +71,7 @@ impl Netfilter {
 
     /// The clients of a service that stay with their real servers.
     pub fn persistent(&mut self, forward: &Forward) -> Result<Vec<KeptClient>, Error> {
-        let (mut clients, home) = (Vec::new(), home(forward));
+        let (mut clients, home) = (Vec::new(), self.home(family(forward)));
         let there = read::sets(&mut self.socket, home)?;
         for map in forward.client_maps().iter().filter(|map| there.iter().any(|set| set.name == **map)) {
             for (key, element) in read::elements(&mut self.socket, home, map)? {
@@ -99,7 +97,7 @@ impl Netfilter {
                 RawElement { key, timeout_ms: None, data: Some(Data::Mark(kept.server)) },
             ))
         };
-        self.keep(home(forward), maps, kept.iter().filter_map(element))
+        self.keep(self.home(family(forward)), maps, kept.iter().filter_map(element))
     }
 
     /// The same for clients that stay with their real servers.
@@ -109,7 +107,7 @@ impl Netfilter {
             let key = forward.client_key(kept.client);
             (kept.client.is_ipv4(), RawElement { key, timeout_ms, data: Some(Data::Mark(kept.server)) })
         };
-        self.keep(home(forward), forward.client_maps(), kept.iter().map(element))
+        self.keep(self.home(family(forward)), forward.client_maps(), kept.iter().map(element))
     }
 
     /// Adds elements to the map of their IP version. Existing elements are left out: they may have other data, which
@@ -133,8 +131,8 @@ impl Netfilter {
     }
 }
 
-fn home(forward: &Forward) -> Home<'static> {
-    if forward.family() == Some(Family::Netdev) { NETDEV } else { INET }
+fn family(forward: &Forward) -> Family {
+    if forward.family() == Some(Family::Netdev) { Family::Netdev } else { Family::Inet }
 }
 
 /// An address, or the beginning of one.

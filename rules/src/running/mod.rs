@@ -16,18 +16,13 @@ pub use self::probed::Probed;
 pub use self::readback::ReadBack;
 pub use self::renewal::Renewal;
 use crate::{
-    model::{Family, TABLE},
-    netlink::{Error, Home, Netfilter, read},
+    model::Family,
+    netlink::{Error, Netfilter, read},
     wanted::{self, Wanted},
 };
 
 /// Number of changed elements above which a change is split into several transactions.
 const AT_ONCE: usize = 16_384;
-
-/// Table of the slices and the lease.
-const SERVICE: Home<'static> = Home { family: Family::Netdev, table: TABLE };
-/// Table of the rules for this host's own programs.
-const PROGRAMS: Home<'static> = Home { family: Family::Inet, table: TABLE };
 
 impl Netfilter {
     /// Changes the states of slices and the connections that live elsewhere, and renews the lease, all in one
@@ -55,13 +50,17 @@ impl Netfilter {
         let last = transactions.len() - 1;
         transactions.iter().enumerate().try_for_each(|(n, edits)| {
             let programs = if n == last { programs.as_slice() } else { &[] };
-            self.edit("change the slices", &[(SERVICE, edits), (PROGRAMS, programs)])
+            self.edit(
+                "change the slices",
+                &[(self.home(Family::Netdev), edits), (self.home(Family::Inet), programs)],
+            )
         })
     }
 
     /// Whether the table with the mask is gone, or replaced by another; the quickest check of all.
     pub fn are_gone(&mut self) -> Result<bool, Error> {
-        let comment = read::table_userdata(&mut self.socket, SERVICE)?;
+        let home = self.home(Family::Netdev);
+        let comment = read::table_userdata(&mut self.socket, home)?;
         Ok(comment.is_none_or(|comment| comment.is_empty()))
     }
 }

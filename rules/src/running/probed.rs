@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crate::{
-    model::{Family, MacAddr, TABLE},
-    netlink::{Error, Home, Netfilter, read},
+    model::{Family, MacAddr},
+    netlink::{Error, Netfilter, read},
     wanted::{MISDIRECTED, PROBED, PROBED_FOR},
 };
 
@@ -31,14 +31,14 @@ impl Netfilter {
     /// Reads the MAC addresses of machines that have sent packets for a shared address to this host's own MAC address of late.
     /// Hosts that relay are among them.
     pub fn misdirecting(&mut self) -> Result<Vec<MacAddr>, Error> {
-        let home = Home { family: Family::Netdev, table: TABLE };
+        let home = self.home(Family::Netdev);
         let elements = read::elements(&mut self.socket, home, MISDIRECTED)?;
         let mac = |key: &Vec<u8>| Some(MacAddr(*key.first_chunk()?));
         Ok(elements.keys().filter_map(mac).collect())
     }
 
     fn newest(&mut self, family: Family, set: &str) -> Result<Option<Duration>, Error> {
-        let home = Home { family, table: TABLE };
+        let home = self.home(family);
         if !read::sets(&mut self.socket, home)?.iter().any(|found| found.name == set) {
             return Ok(None);
         }

@@ -5,10 +5,10 @@ use std::{
     net::IpAddr,
 };
 
-use super::{SERVICE, renewal};
+use super::renewal;
 use crate::{
-    model::MacAddr,
-    netlink::{Error, Netfilter, Socket, keys, read},
+    model::{Family, MacAddr},
+    netlink::{Error, Home, Netfilter, Socket, keys, read},
     wanted::{
         EGRESS, ELSEWHERE4, ELSEWHERE6, HOSTS, LEASE, Lease, SLICES, Service, SliceState, Token,
         kind_and_service,
@@ -34,47 +34,52 @@ impl Netfilter {
     /// Reads the state of each slice, the connections that live elsewhere, and the lease that is left; `None` if our
     /// rules are not there.
     pub fn read_back(&mut self) -> Result<Option<ReadBack>, Error> {
-        let (found, moment) = self.steadily(read_back)?;
+        let home = self.home(Family::Netdev);
+        let (found, moment) = self.steadily(|socket| read_back(socket, home))?;
         self.commits.known(Some(moment));
         Ok(found)
     }
 }
 
-fn read_back(socket: &mut Socket) -> Result<Option<ReadBack>, Error> {
-    if read::table_userdata(socket, SERVICE)?.is_none() {
+fn read_back(socket: &mut Socket, home: Home<'_>) -> Result<Option<ReadBack>, Error> {
+    if read::table_userdata(socket, home)?.is_none() {
         return Ok(None);
     }
-    let sets = read::sets(socket, SERVICE)?;
+    let sets = read::sets(socket, home)?;
     let (mut services, mut elsewhere) = (BTreeMap::new(), BTreeSet::new());
     let mut hosts = BTreeSet::new();
     for set in &sets {
         if [ELSEWHERE4, ELSEWHERE6].contains(&set.name.as_str()) {
-            let clients = read::elements(socket, SERVICE, &set.name)?;
+            let clients = read::elements(socket, home, &set.name)?;
             elsewhere.extend(clients.keys().filter_map(|key| keys::client(key)));
         }
         if set.name == HOSTS {
-            let found = read::elements(socket, SERVICE, HOSTS)?;
+            let found = read::elements(socket, home, HOSTS)?;
             hosts.extend(found.keys().filter_map(|key| Some(MacAddr(key.as_slice().try_into().ok()?))));
         }
         if let (SLICES, name) = kind_and_service(&set.name) {
-            services.insert(name.to_owned(), slices(socket, &Service::everything(name, false))?);
+            services.insert(name.to_owned(), slices(socket, home, &Service::everything(name, false))?);
         }
     }
-    let lease = renewal::left(&sets, &read::times(socket, SERVICE, LEASE)?);
+    let lease = renewal::left(&sets, &read::times(socket, home, LEASE)?);
     // Only one comparison of that chain has eight bytes.
-    let token = read::compared(socket, SERVICE, EGRESS)?.map(Token::new);
+    let token = read::compared(socket, home, EGRESS)?.map(Token::new);
     Ok(Some(ReadBack { services, elsewhere, hosts, lease, token }))
 }
 
 /// The slices of one service, all that are not foreign.
-fn slices(socket: &mut Socket, service: &Service) -> Result<BTreeMap<u32, SliceState>, Error> {
+fn slices(
+    socket: &mut Socket,
+    home: Home<'_>,
+    service: &Service,
+) -> Result<BTreeMap<u32, SliceState>, Error> {
     let number = |key: &[u8]| key.first_chunk().map(|b| u32::from_ne_bytes(*b));
-    let relays: BTreeMap<u32, MacAddr> = read::elements(socket, SERVICE, &service.relays_map())?
+    let relays: BTreeMap<u32, MacAddr> = read::elements(socket, home, &service.relays_map())?
         .iter()
         .filter_map(|(key, e)| Some((number(key)?, MacAddr(e.data.as_deref()?.try_into().ok()?))))
         .collect();
     let mut slices = BTreeMap::new();
-    for (key, element) in read::elements(socket, SERVICE, &service.slices_map())? {
+    for (key, element) in read::elements(socket, home, &service.slices_map())? {
         let (Some(n), Some((_, chain))) = (number(&key), element.verdict) else { continue };
         match Service::state_of(&chain, relays.get(&n).copied()) {
             SliceState::Foreign => {}

@@ -9,9 +9,8 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use super::SERVICE;
 use crate::{
-    model::MacAddr,
+    model::{Family, MacAddr},
     netlink::{
         Error, Netfilter, Renewed,
         read::{self, FoundSet},
@@ -67,7 +66,7 @@ impl Netfilter {
         {
             return Ok(Renewed::ByPackets);
         }
-        self.edit("renew the lease", &[(SERVICE, &[edit(to.lease, to.longest_lease)])])?;
+        self.edit("renew the lease", &[(self.home(Family::Netdev), &[edit(to.lease, to.longest_lease)])])?;
         Ok(Renewed::ByCommit)
     }
 
@@ -91,7 +90,7 @@ impl Netfilter {
 
     /// Ends the lease: the kernel accepts nothing from now on.
     pub fn drop_lease(&mut self) -> Result<(), Error> {
-        self.edit("end the lease", &[(SERVICE, &[edit(None, Duration::ZERO)])])
+        self.edit("end the lease", &[(self.home(Family::Netdev), &[edit(None, Duration::ZERO)])])
     }
 
     /// Time for which the kernel goes on accepting, by its own count; `None` if it does not accept.
@@ -101,9 +100,9 @@ impl Netfilter {
     }
 
     fn lease_elements(&mut self) -> Result<Found, Error> {
-        let mut attempt = 1;
+        let (mut attempt, home) = (1, self.home(Family::Netdev));
         loop {
-            match read::times(&mut self.socket, SERVICE, LEASE) {
+            match read::times(&mut self.socket, home, LEASE) {
                 Err(Error::Receive { source, .. })
                     if source.kind() == std::io::ErrorKind::Interrupted && attempt < READ_ATTEMPTS =>
                 {

@@ -1,8 +1,8 @@
 //! Traffic to real servers, by the counters of the rules that forward it.
 
 use crate::{
-    model::{Family, TABLE},
-    netlink::{Error, Home, Netfilter, read},
+    model::Family,
+    netlink::{Error, Netfilter, read},
     wanted::{Forward, Sent},
 };
 
@@ -16,7 +16,8 @@ impl Netfilter {
             if of_family().next().is_none() {
                 continue;
             }
-            let counters = read::counters(&mut self.socket, Home { family, table: TABLE })?;
+            let home = self.home(family);
+            let counters = read::counters(&mut self.socket, home)?;
             for forward in of_family() {
                 let servers = forward.servers.iter();
                 sent.extend(servers.filter_map(|server| {

@@ -66,7 +66,7 @@ impl Plan<'_> {
         chains.extend(self.own_programs());
         Table {
             family: Family::Inet,
-            name: TABLE.into(),
+            name: self.wanted.table.into(),
             comment: "onemac: what comes by other devices, and connections that survive; see docs/ruleset.md"
                 .into(),
             sets,
@@ -151,7 +151,7 @@ impl Plan<'_> {
         )];
         Some(Table {
             family: Family::Arp,
-            name: TABLE.into(),
+            name: self.wanted.table.into(),
             comment: "onemac: one device alone speaks for the shared addresses; see docs/ruleset.md".into(),
             sets: self.vips_once_more().into_iter().filter(|set| set.name == VIPS4).collect(),
             chains: vec![

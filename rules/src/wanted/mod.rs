@@ -105,6 +105,8 @@ const FIRST_ICMPV6_INFORMATIONAL: Value = Value::Named(128, "echo-request");
 /// Wanted state of a host's kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
+    /// Name of the tables: [`TABLE`], or another one for each further agent of a host.
+    pub table: &'static str,
     /// The service device, on which the frames for the shared addresses arrive.
     pub device: String,
     /// That device's own address: the source that frames are given on the way out.
@@ -163,7 +165,7 @@ pub fn ruleset(wanted: &Wanted) -> Ruleset {
     let plan = Plan::new(wanted);
     let mut tables = vec![Table {
         family: Family::Netdev,
-        name: TABLE.into(),
+        name: wanted.table.into(),
         comment:
             "onemac: one MAC address, one IP address, many hosts. Made by the agent; see docs/ruleset.md"
                 .into(),
@@ -314,6 +316,7 @@ mod tests {
 
     pub(super) fn wanted() -> Wanted {
         Wanted {
+            table: TABLE,
             device: "eth0".into(),
             device_mac: MacAddr([2, 0, 0, 0, 0, 1]),
             shared: "onemac0".into(),

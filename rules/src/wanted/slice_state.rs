@@ -8,7 +8,6 @@ use super::{
     drop,
     fields::{ARP, IP, IP6, SOURCE4, SOURCE6, WHOLE4, WHOLE6},
     goto, jump, rule,
-    tracking::MARK,
 };
 use crate::model::*;
 
@@ -149,7 +148,7 @@ impl Plan<'_> {
                 "Known connections only, says conntrack in table inet onemac: a reset would kill one that \
                  lives elsewhere.",
                 "not opening: must be known here",
-                vec![midway, Statement::SetMark(MARK)],
+                vec![midway, Statement::SetMark(self.must_be_known())],
             )
         };
         let mut rules = vec![rule("Under the lease.", "", vec![jump(FENCE)])];
@@ -211,7 +210,10 @@ impl Plan<'_> {
                 "If conntrack knows the connection. Who opens one, even a half-open one again, is the new owner's; but \
                  conntrack must see it, to forget an ended connection from the same port.",
                 "must be known here",
-                vec![Statement::Compare(Expr::L4Proto, Op::Eq, TCP), Statement::SetMark(MARK)],
+                vec![
+                    Statement::Compare(Expr::L4Proto, Op::Eq, TCP),
+                    Statement::SetMark(self.must_be_known()),
+                ],
             ),
         ];
         rules.extend(Self::of_sessions(service).map(|session| {
@@ -219,7 +221,7 @@ impl Plan<'_> {
                 to,
                 "The same of sessions.",
                 "must be known here",
-                vec![session, Statement::SetMark(MARK)],
+                vec![session, Statement::SetMark(self.must_be_known())],
             )
         }));
         if !self.vips4.is_empty() {
@@ -235,7 +237,7 @@ impl Plan<'_> {
                 to,
                 "Errors about such a connection.",
                 "must be about a known one",
-                vec![error, Statement::SetMark(MARK)],
+                vec![error, Statement::SetMark(self.must_be_known())],
             ));
         }
         rules.push(rule("All else is the new owner's.", "", vec![drop()]));

@@ -7,12 +7,12 @@ use std::net::SocketAddr;
 use super::{
     IPPROTO_ICMPV6, Plan, Service, VIPS4, VIPS6, accept, chain, drop, goto, hooked, rule, sets::fixed,
 };
-use crate::model::*;
+use crate::{jhash::jhash, model::*};
 
 /// The mark, between the device and conntrack, of packets that are wanted only if their connection is known here. The
 /// letters "onem": a number that other programs are unlikely to use. The mark is gone before any other program's mangle
 /// chain (-150) could see it.
-pub(super) const MARK: u32 = u32::from_be_bytes(*b"onem");
+const MARK: u32 = u32::from_be_bytes(*b"onem");
 
 const KNOWN: &str = "known";
 /// Set of ports of services that conntrack is not to see, where that is not told by the protocol alone.
@@ -30,6 +30,11 @@ const TCP: Value = Value::Named(6, "tcp");
 const ICMP: Value = Value::Named(1, "icmp");
 
 impl Plan<'_> {
+    /// Returns [`MARK`], or a mark of this agent's own: the rules of every agent of a host see each marked packet.
+    pub(super) fn must_be_known(&self) -> u32 {
+        if self.wanted.table == TABLE { MARK } else { jhash(self.wanted.table.as_bytes(), MARK) }
+    }
+
     /// Whether conntrack knows packets of some service.
     fn knows_services(&self) -> bool {
         self.tracked || self.has_answers_to_ipvs() && self.datagrams_tracked()
@@ -110,7 +115,10 @@ impl Plan<'_> {
                 vec![rule(
                     "Marked by table netdev onemac, for slices on the move only.",
                     "from a slice on the move",
-                    vec![Statement::Compare(Expr::Mark, Op::Eq, Value::Number(MARK)), goto(KNOWN)],
+                    vec![
+                        Statement::Compare(Expr::Mark, Op::Eq, Value::Number(self.must_be_known())),
+                        goto(KNOWN),
+                    ],
                 )],
             ),
             chain(KNOWN, "only what belongs to a connection here", "Packets of slices on the move.", known),

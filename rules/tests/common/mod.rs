@@ -80,6 +80,7 @@ pub fn listing() -> String {
 /// A host with these addresses that owns every third slice and holds a long lease.
 pub fn wanted(vips: &[&str]) -> Wanted {
     Wanted {
+        table: onemac_rules::TABLE,
         device: DEVICE.into(),
         device_mac: DEVICE_MAC,
         shared: "onemac0".into(),

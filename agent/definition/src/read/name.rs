@@ -1,6 +1,6 @@
 //! Names: of the cluster, of services, of hosts, of devices, of domains.
 
-use crate::limits::{GATEWAY_DEVICE, SHARED_DEVICE};
+use crate::limits::is_agents_device;
 use crate::problem::Sink;
 use crate::slot::Slot;
 
@@ -70,7 +70,7 @@ pub(super) fn interface(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
         "is empty".to_owned()
     } else if text.len() > INTERFACE_MAX {
         format!("has {} bytes, and Linux allows {INTERFACE_MAX}", text.len())
-    } else if [SHARED_DEVICE, GATEWAY_DEVICE].contains(&text) {
+    } else if is_agents_device(text) {
         format!("is `{text}`, the device that onemac makes itself")
     } else if text == "lo" {
         "is `lo`, on which no client arrives".to_owned()

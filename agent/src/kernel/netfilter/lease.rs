@@ -67,11 +67,11 @@ impl Keeper {
         let terms = Arc::new(Mutex::new(terms));
         let (calls, inbox) = mpsc::channel();
         let (opened, open) = mpsc::channel();
-        let its_terms = Arc::clone(&terms);
+        let (its_terms, table) = (Arc::clone(&terms), wanted.table);
         let serve = move || {
             priority::go_first();
             let rules = match Rules::beside(commits) {
-                Ok(rules) => rules,
+                Ok(rules) => rules.named(table),
                 Err(error) => return drop(opened.send(Err(error))),
             };
             let _ = opened.send(Ok(()));

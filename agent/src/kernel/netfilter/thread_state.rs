@@ -47,7 +47,7 @@ impl State {
         mut sieve: Sieve,
         requests: mpsc::Sender<Request>,
     ) -> std::result::Result<(Self, Leftover), Error> {
-        let mut rules = Rules::open()?;
+        let mut rules = Rules::open()?.named(wanted.table);
         let left = if take_over { rules.read_back()? } else { None };
         let mut leftover = Leftover::default();
         let left_lease = left.as_ref().and_then(|left| left.lease);
@@ -513,7 +513,8 @@ mod tests {
         Wanted {
             device: "eth0".into(),
             device_mac: MacAddr([2, 0, 0, 0, 0, 1]),
-            shared: crate::kernel::SHARED_DEVICE.into(),
+            table: onemac_rules::TABLE,
+            shared: "onemac0".into(),
             second_mask: false,
             cluster_mac: MacAddr([2, 0xbf, 192, 0, 2, 53]),
             vips: vec!["192.0.2.53".parse().unwrap()],

@@ -1,5 +1,5 @@
-//! One agent for each network namespace: two would fight over the same device and the same rules. And one for each run directory,
-//! which several namespaces may share.
+//! One agent for each instance in a network namespace: two would fight over the same device and the same rules. One for each run
+//! directory, which several namespaces may share. And one at a time for what the instances of a host have in common.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
@@ -9,6 +9,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crate::failure::{Failure, Result};
+use crate::instance::names;
 
 /// Directory of the locks. Only root can create anything in its parent, so no other user can create it first.
 const DIRECTORY: &str = "/run/onemac-lock";
@@ -17,7 +18,7 @@ const DIRECTORY: &str = "/run/onemac-lock";
 const DYING: Duration = Duration::from_millis(500);
 
 /// Lock that an agent holds as long as it runs; the kernel releases it when the process ends, however it ends. There is a file
-/// for the network namespace, to which all objects of the agent belong, and one for the run directory.
+/// for the instance in its network namespace, and one for the run directory.
 pub struct Lock {
     #[expect(dead_code, reason = "held, not used")]
     file: File,
@@ -35,10 +36,15 @@ impl Drop for Lock {
 impl Lock {
     /// Takes the lock; fails if an agent has it.
     pub fn take() -> Result<Self> {
-        let namespace = fs::metadata("/proc/self/ns/net").map_err(Failure::failed)?.ino();
         let taken = "another onemac agent runs on this host (in this network namespace): stop it first; `onemac status` \
-                     shows it (--run-dir names its run directory)";
-        Self::take_in(Path::new(DIRECTORY), &format!("netns-{namespace}"), taken)
+                     shows it (--run-dir names its run directory). For another device, run a further agent with --instance NAME";
+        Self::take_in(Path::new(DIRECTORY), &format!("netns-{}{}", namespace()?, names().suffix), taken)
+    }
+
+    /// Takes the lock for a short change of what the instances of a host have in common.
+    pub fn take_common() -> Result<Self> {
+        let taken = "another onemac agent of this host is changing what they have in common";
+        Self::take_in(Path::new(DIRECTORY), &format!("common-{}", namespace()?), taken)
     }
 
     /// Takes the lock of a run directory; fails if an agent uses it.
@@ -90,6 +96,16 @@ impl Lock {
             }
         }
     }
+}
+
+/// Returns the path of a file that the instances of a host have in common.
+pub fn common_file(name: &str) -> Result<PathBuf> {
+    Ok(Path::new(DIRECTORY).join(format!("{name}-{}.json", namespace()?)))
+}
+
+/// Returns the number of this thread's network namespace: a trial has another one than its process.
+fn namespace() -> Result<u64> {
+    Ok(fs::metadata("/proc/thread-self/ns/net").map_err(Failure::failed)?.ino())
 }
 
 #[cfg(test)]

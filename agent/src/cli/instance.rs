@@ -1,0 +1,55 @@
+//! `--instance NAME`: other defaults for the definition and the run directory.
+
+use std::path::PathBuf;
+
+use clap::error::ErrorKind;
+use clap::{Arg, ArgMatches, Command};
+
+use crate::instance;
+
+/// Parses the command line, and chooses the instance of this process. `defaults` are the definition and the run directory of the
+/// unnamed instance.
+pub fn matches(command: Command, defaults: [&str; 2]) -> ArgMatches {
+    let name = command.clone().get_matches().get_one::<String>("instance").cloned();
+    let mut command = match &name {
+        Some(name) => with_defaults(command, defaults, name),
+        None => command,
+    };
+    let matches = command.get_matches_mut();
+    let levels = std::iter::successors(Some(&matches), |matches| Some(matches.subcommand()?.1));
+    let run_dir = levels.last().and_then(|last| last.try_get_one::<PathBuf>("run_dir").ok()?);
+    if let Err(why) = instance::choose(name.as_deref(), run_dir.map(PathBuf::as_path)) {
+        command.error(ErrorKind::ValueValidation, why).exit();
+    }
+    matches
+}
+
+fn with_defaults(command: Command, [definition, run_dir]: [&str; 2], name: &str) -> Command {
+    let replace = |arg: Arg| match arg.get_default_values() {
+        [default] if default == definition => arg.default_value(&*format!("/etc/onemac/{name}.yaml").leak()),
+        [default] if default == run_dir => arg.default_value(&*format!("{run_dir}@{name}").leak()),
+        _ => arg,
+    };
+    command.mut_args(replace).mut_subcommands(|below| with_defaults(below, [definition, run_dir], name))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches;
+
+    use super::super::{Cli, DEFAULT_DEFINITION, DEFAULT_RUN_DIR, examples};
+    use super::*;
+
+    #[test]
+    fn an_instance_has_its_own_definition_and_run_directory() {
+        let parsed = |line: &str| {
+            let command = with_defaults(examples::command(), [DEFAULT_DEFINITION, DEFAULT_RUN_DIR], "dmz");
+            format!("{:?}", Cli::from_arg_matches(&command.get_matches_from(line.split(' '))).unwrap())
+        };
+        for line in ["onemac run --instance dmz", "onemac -i dmz apply"] {
+            let cli = parsed(line);
+            assert!(cli.contains("/etc/onemac/dmz.yaml") && cli.contains("/run/onemac@dmz"), "{cli}");
+        }
+        assert!(parsed("onemac backend list -i dmz").contains("/run/onemac@dmz"));
+    }
+}
