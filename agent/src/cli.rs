@@ -11,6 +11,7 @@ use crate::messages;
 
 pub mod complete;
 pub mod examples;
+mod instance;
 
 /// Many Linux servers, one IP address, one MAC address, nobody in charge.
 ///
@@ -23,6 +24,14 @@ pub struct Cli {
     /// What to do.
     #[command(subcommand)]
     pub command: Command,
+    /// Which of several agents on this host: the defaults become /etc/onemac/NAME.yaml and /run/onemac@NAME.
+    #[arg(long, short, global = true, value_name = "NAME", value_parser = crate::instance::name)]
+    pub instance: Option<String>,
+}
+
+/// Parses the command line; ends the program if it is wrong.
+pub fn matches() -> clap::ArgMatches {
+    instance::matches(examples::command(), [DEFAULT_DEFINITION, DEFAULT_RUN_DIR])
 }
 
 /// Path at which the package's unit expects the definition.

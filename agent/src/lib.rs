@@ -21,6 +21,7 @@ mod events;
 mod failure;
 mod files;
 mod gossip;
+mod instance;
 mod journal;
 mod kernel;
 mod log;

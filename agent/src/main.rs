@@ -4,12 +4,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::FromArgMatches;
-use onemac::cli::{Cli, complete, examples};
+use onemac::cli::{Cli, complete, matches};
 use onemac::command;
 
 fn main() -> ExitCode {
     complete::answer();
-    let cli = Cli::from_arg_matches(&examples::command().get_matches()).unwrap_or_else(|error| error.exit());
+    let cli = Cli::from_arg_matches(&matches()).unwrap_or_else(|error| error.exit());
     // A reader that closes the pipe early (`onemac slices | head`) ends the command quietly, as with other tools. SAFETY: called
     // before any thread exists; the default action of SIGPIPE needs no handler.
     unsafe {

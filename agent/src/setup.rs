@@ -11,14 +11,14 @@ use onemac_core::service::{Mode, Service};
 use onemac_core::time::Timing;
 use onemac_core::view::{Cluster, DefinitionId};
 use onemac_definition::{
-    AllFailed, Backends, Definition, Engine, GATEWAY_DEVICE, Host, Keyword as _, Method, Protocol,
-    SHARED_DEVICE, ServerAddress, Track,
+    AllFailed, Backends, Definition, Engine, Host, Keyword as _, Method, Protocol, ServerAddress, Track,
 };
 use onemac_rules::{Affinity, Gateway, MacAddr, Probes, Wanted, gateway_mac};
 
 use crate::director::forwards::{Hosts, Neighbours};
 use crate::director::{as_client, forwards};
 use crate::failure::{Failure, Result};
+use crate::instance::{self, names};
 use crate::secret::Secrets;
 
 /// Size of the largest file that is read as a definition. The largest definition has some hundred KiB.
@@ -42,7 +42,8 @@ pub fn read_definition(file: &Path) -> Result<Definition> {
     })?;
     let name = file.display().to_string();
     let text = onemac_definition::decode(&name, bytes).map_err(|e| Failure::File(e.to_string()))?;
-    onemac_definition::parse(&name, &text).map_err(|e| Failure::File(e.to_string()))
+    let definition = onemac_definition::parse(&name, &text).map_err(|e| Failure::File(e.to_string()))?;
+    instance::refuse_ipvs(&definition).map(|()| definition)
 }
 
 /// Reads a file of at most `max` bytes. A larger one is refused before it is read: the agent's memory is locked, and a reload
@@ -179,10 +180,11 @@ pub fn needs_port(
 /// Returns the initial kernel state of this host, in which it accepts nothing.
 pub fn wanted(definition: &Definition, host: &Host, secrets: &Secrets) -> Wanted {
     Wanted {
+        table: &names().table,
         device: host.interface.clone(),
         // Read later, when the device is looked up.
         device_mac: MacAddr([0; 6]),
-        shared: SHARED_DEVICE.into(),
+        shared: names().shared.clone(),
         second_mask: true,
         cluster_mac: definition.mac.octets().into(),
         vips: definition.vips.clone(),
@@ -223,7 +225,7 @@ pub fn gateway(definition: &Definition) -> Option<Gateway> {
         device: gateways.clone().next()?.interface.clone(),
         // Read later, when the device is looked up.
         device_mac: MacAddr([0; 6]),
-        shared: GATEWAY_DEVICE.into(),
+        shared: names().gateway.clone(),
         mac: gateway_mac(definition.mac.octets().into()),
         addresses: addresses.into_iter().collect(),
     })

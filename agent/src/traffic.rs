@@ -5,7 +5,7 @@ use std::fmt::{self, Display, Formatter};
 use std::fs;
 use std::time::{Duration, Instant};
 
-use onemac_rules::{Counted, netlink::Netfilter};
+use onemac_rules::Counted;
 
 use crate::messages::{Packets, Status};
 
@@ -22,7 +22,7 @@ pub struct Counters {
 impl Counters {
     /// Reads the counters by service; none where there are no rules, or no right to read them.
     pub fn read(&mut self) -> Option<BTreeMap<String, Packets>> {
-        let counted = Netfilter::open().and_then(|mut rules| rules.counted()).ok()?;
+        let counted = crate::instance::rules().and_then(|mut rules| rules.counted()).ok()?;
         (!counted.is_empty()).then(|| self.tell(counted))
     }
 

@@ -221,10 +221,10 @@ fn clean(run_dir: &Path) -> Result<()> {
     crate::director::saved::remove(run_dir);
     let mut removed = Vec::new();
     if cleaned.device {
-        removed.push(format!("the device {} with its addresses", kernel::SHARED_DEVICE));
+        removed.push(format!("the device {} with its addresses", crate::instance::names().shared));
     }
     if cleaned.rules {
-        removed.push("the nftables table onemac".into());
+        removed.push(format!("the nftables table {}", crate::instance::names().table));
     }
     for path in &cleaned.settings {
         removed.push(format!("the change to {}", path.replace('/', ".")));
@@ -235,7 +235,7 @@ fn clean(run_dir: &Path) -> Result<()> {
              entry, or clients may reach nobody for some minutes"
         );
     }
-    if (cleaned.device || cleaned.rules) && cleaned.settings.is_empty() {
+    if (cleaned.device || cleaned.rules) && cleaned.settings.is_empty() && !crate::instance::has_others() {
         eprintln!(
             "note: {} knows of no changed settings; if the agent ran with another --run-dir, run `onemac clean` with that one too",
             run_dir.display()
@@ -243,6 +243,9 @@ fn clean(run_dir: &Path) -> Result<()> {
     }
     removed.extend(virtual_services);
     match removed.is_empty() {
+        true if crate::instance::has_others() => {
+            println!("nothing of this agent is left here; --instance picks another of this host");
+        }
         true => println!("nothing of onemac is left here"),
         false => println!("removed {}", removed.join(", ")),
     }

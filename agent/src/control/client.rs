@@ -80,8 +80,9 @@ async fn send(run_dir: &Path, request: Builder, body: Bytes) -> Result<Bytes> {
             path.display()
         )),
         _ => Failure::NoAgent(format!(
-            "no agent answers at {} ({e}); is it running? (systemctl status onemac; --run-dir picks another)",
-            path.display()
+            "no agent answers at {} ({e}); is it running? (systemctl status {}; --instance or --run-dir picks another)",
+            path.display(),
+            crate::instance::names().unit
         )),
     })?;
     let lost = |e: hyper::Error| Failure::failed(format_args!("the connection to the agent was lost: {e}"));

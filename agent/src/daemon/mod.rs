@@ -15,7 +15,6 @@ pub mod event_log;
 mod health;
 mod incarnation;
 mod leaving;
-mod lock;
 pub mod memory;
 mod naming;
 mod probes;
@@ -54,7 +53,6 @@ pub use self::decisions::remove as remove_decisions;
 use self::definitions::Definitions;
 pub use self::definitions::forget_in_force;
 use self::driver::{Driver, Ended, Inputs};
-pub use self::lock::Lock;
 use self::naming::Naming;
 use self::real_servers::RealServers;
 pub use self::restart::close_inherited;
@@ -70,6 +68,7 @@ use crate::gossip::anti_entropy::{AntiEntropy, Identity};
 use crate::gossip::beacon::Beacon;
 use crate::gossip::socket::{GossipSocket, Incoming};
 use crate::kernel::frame_watch;
+pub use crate::kernel::lock::Lock;
 use crate::kernel::netfilter::Committed;
 use crate::kernel::{Kernel, Leftover, PathState, conntrack};
 use crate::log::Log;
@@ -335,7 +334,9 @@ async fn open_socket(
     let socket = socket.map_err(|e| {
         let advice = match e.kind() {
             std::io::ErrorKind::AddrNotAvailable => "that address is not on this host: is --host right?",
-            std::io::ErrorKind::AddrInUse => "another program has this port: another agent on this host?",
+            std::io::ErrorKind::AddrInUse => {
+                "another program has this port: another agent on this host? Give `gossip` another port"
+            }
             _ => "see `gossip` of this host in the definition",
         };
         Failure::failed(format_args!("cannot listen for gossip at {}: {e}; {advice}", me.gossip))

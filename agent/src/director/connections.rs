@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use onemac_definition::{Method, ServerAddress, Service};
-use onemac_rules::netlink::{Connection, Error, Lost, Netfilter};
+use onemac_rules::netlink::{Connection, Error, Lost};
 use onemac_rules::{Forward, KeptConnection, Protocol};
 
 use super::astray::{Slots, as_connection};
@@ -34,7 +34,7 @@ pub fn sent(
     forwarded: &[Forward],
 ) -> Result<BTreeMap<Key, Traffic>, Error> {
     let mut traffic = BTreeMap::new();
-    for (name, id, sent) in Netfilter::open()?.sent(forwarded)? {
+    for (name, id, sent) in crate::instance::rules()?.sent(forwarded)? {
         let servers =
             services.iter().filter(|(service, _)| service.name == name).flat_map(|(_, servers)| servers);
         let mut servers = servers.filter(|server| forwards::number(server.address, server.port) == id);
@@ -55,7 +55,7 @@ pub fn count(
 ) -> Result<Counted, Error> {
     let (mut full_percent, mut astray) = (0, Vec::new());
     let mut connections: BTreeMap<Key, u32> = BTreeMap::new();
-    let mut rules = Netfilter::open()?;
+    let mut rules = crate::instance::rules()?;
     let with = |method| {
         let has = move |(service, _): &&(Service, Vec<Server>)| {
             service.backends.as_ref().is_some_and(|backends| backends.method == method)
@@ -170,7 +170,7 @@ pub fn leave_ill_servers(
         }));
     }
     if !lost.is_empty() {
-        Netfilter::open()?.let_go(vips, &lost)?;
+        crate::instance::rules()?.let_go(vips, &lost)?;
     }
     Ok(())
 }

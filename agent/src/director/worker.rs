@@ -11,7 +11,6 @@ use std::time::Duration;
 use onemac_checks::{Outcome, Runner};
 use onemac_core::time::Time;
 use onemac_definition::{Definition, ServerAddress, Service};
-use onemac_rules::netlink::Netfilter;
 use onemac_rules::{Forward, MacAddr};
 use tokio::runtime;
 use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel};
@@ -306,7 +305,7 @@ impl Worker {
         let (connections, clients) = astray.kept(persistence);
         tokio::task::spawn_blocking(move || {
             let keep = || {
-                let mut rules = Netfilter::open()?;
+                let mut rules = crate::instance::rules()?;
                 rules.keep_connections(&forward, &connections)?;
                 rules.keep_clients(&forward, &clients)
             };

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use onemac_core::node::Node;
-use onemac_definition::{Definition, SHARED_DEVICE, ServerAddress};
+use onemac_definition::{Definition, ServerAddress};
 
 /// Maximum number of machines to query.
 pub const MACHINES_MAX: usize = 8;
@@ -83,7 +83,7 @@ fn neighbour4(line: &str, device: &str, members: &Members) -> Option<Ipv4Addr> {
         fields.get(3)?.split(':').filter_map(|byte| u8::from_str_radix(byte, 16).ok()).collect();
     let flags = u32::from_str_radix(fields.get(2)?.strip_prefix("0x")?, 16).ok()?;
     // Clients of the shared addresses are neighbours on the device that has these addresses.
-    let is_here = [device, SHARED_DEVICE].contains(fields.get(5)?);
+    let is_here = [device, &crate::instance::names().shared].contains(fields.get(5)?);
     let is_other = is_here && flags & 2 != 0 && !members.macs.iter().any(|member| member[..] == mac);
     is_other.then(|| fields[0].parse().ok())?
 }

@@ -8,7 +8,7 @@ use super::plan::{LOOPBACK, Plan, Step};
 use super::record::Record;
 use crate::failure::{Failure, Result};
 use crate::kernel::link::Links;
-use crate::kernel::{SHARED_DEVICE, sysctl};
+use crate::kernel::sysctl;
 use crate::remembered::make_directory;
 use crate::warnings::Warnings;
 
@@ -42,9 +42,9 @@ pub async fn apply(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<Str
 
 async fn carry_out(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<String>> {
     let links = Links::open()?;
-    if links.exists(SHARED_DEVICE).await? {
+    if let Some(device) = crate::instance::devices().first() {
         return Err(Failure::failed(format_args!(
-            "this machine has the device {SHARED_DEVICE}, so an agent runs or ran here: a host of the cluster needs none of \
+            "this machine has the device {device}, so an agent runs or ran here: a host of the cluster needs none of \
              this (`onemac clean` removes what a dead agent left)"
         )));
     }

@@ -17,7 +17,6 @@ use super::{
     ports::verdicts,
     rule,
     sets::fixed,
-    tracking::MARK,
 };
 use crate::{model::*, running::KeptConnection};
 
@@ -324,7 +323,7 @@ impl Plan<'_> {
             new.push(rule(
                 "From a slice that another director had: it may live there, and conntrack says whether it lives here.",
                 "must be known here",
-                vec![Statement::Compare(Expr::Mark, Op::Eq, Value::Number(MARK)), goto(HERE)],
+                vec![Statement::Compare(Expr::Mark, Op::Eq, Value::Number(self.must_be_known())), goto(HERE)],
             ));
         }
         for version in self.versions() {

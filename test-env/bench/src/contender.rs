@@ -191,6 +191,7 @@ fn told(product: &Product, vip: IpAddr) -> Result<Share> {
 fn of_services(services: Vec<Service>) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let wanted = Wanted {
+        table: onemac_rules::TABLE,
         device: DEVICE.into(),
         device_mac: DEVICE_MAC.into(),
         shared: "onemac0".into(),
