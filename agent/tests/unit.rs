@@ -30,9 +30,23 @@ fn analyze(name: &str, shipped: &str, arguments: &[&str]) -> String {
 
 #[test]
 fn systemd_takes_every_line_of_them() {
-    for shipped in ["onemac.service", "onemac-realserver@.service"] {
+    for shipped in ["onemac.service", "onemac@.service", "onemac-realserver@.service"] {
         assert_eq!(analyze("verify", shipped, &["verify", "--man=no"]).trim(), "", "{shipped}");
     }
+}
+
+#[test]
+fn the_template_differs_by_its_instance_alone() {
+    let settings = |text: &'static str| {
+        let lines = text.lines().filter(|line| !line.starts_with('#') && !line.starts_with("Description="));
+        lines.collect::<Vec<_>>().join("\n")
+    };
+    let template = settings(include_str!("../../examples/systemd/onemac@.service"))
+        .replace("run --instance %i", "run --config /etc/onemac/cluster.yaml")
+        .replace(" --instance %i", "")
+        .replace("%i.yaml", "cluster.yaml")
+        .replace("@%i", "");
+    assert_eq!(template, settings(include_str!("../../examples/systemd/onemac.service")));
 }
 
 /// Exposure of the system to a compromised agent: 10 is everything, 3.0 the allowed maximum.
