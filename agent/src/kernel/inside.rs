@@ -195,7 +195,7 @@ pub fn follow(
                         if start.elapsed() < COMING {
                             had = either(had, ways);
                         }
-                        way_back.judge((had, ways), &apart_from, &warnings);
+                        way_back.judge((had, ways), &apart_from.name, &apart_from.shared, &warnings);
                         judge_own_v6(facts.lacks_own_v6(&apart_from), &apart_from.name, &warnings);
                     }
                     judge(&facts, &apart_from)

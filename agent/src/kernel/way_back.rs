@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use onemac_core::sight::{IpVersion, PerVersion};
 
-use super::inside::Outside;
 use super::link::Links;
 use crate::director::neighbours;
 use crate::warnings::Warnings;
@@ -58,12 +57,12 @@ impl WayBack {
     pub(super) fn judge(
         &self,
         (had, now): (PerVersion<Ways>, PerVersion<Ways>),
-        outside: &Outside,
+        device: &str,
+        shared: &[IpAddr],
         warnings: &Warnings,
     ) {
-        let device = &outside.name;
         for (version, name) in [(IpVersion::V4, "IPv4"), (IpVersion::V6, "IPv6")] {
-            let is_shared = outside.shared.iter().any(|vip| vip.is_ipv6() == (version == IpVersion::V6));
+            let is_shared = shared.iter().any(|vip| vip.is_ipv6() == (version == IpVersion::V6));
             let lost = match (had.of(version), now.of(version)) {
                 _ if !is_shared => None,
                 (had, now) if had.network && !now.network => {
@@ -151,15 +150,14 @@ mod tests {
     #[test]
     fn what_was_there_and_is_gone_is_lost_until_it_returns() {
         let (way_back, warnings) = (WayBack::default(), Warnings::default());
-        let shared = vec!["192.0.2.53".parse().unwrap()];
-        let outside = Outside { service: 2, name: "eth0".into(), shared, hosts: Vec::new() };
+        let shared = ["192.0.2.53".parse().unwrap()];
         // No shared address is of IPv6.
         let ways = |(default_route, network)| {
             let v6 = Ways { default_route, network: true, asks: false };
             PerVersion { v4: Ways { default_route, network, asks: true }, v6 }
         };
         let lost = |had, now| {
-            way_back.judge((ways(had), ways(now)), &outside, &warnings);
+            way_back.judge((ways(had), ways(now)), "eth0", &shared, &warnings);
             assert!(!way_back.is_lost(IpVersion::V6), "nobody needs it");
             assert_eq!(warnings.list().len(), usize::from(way_back.is_lost(IpVersion::V4)));
             way_back.is_lost(IpVersion::V4)
@@ -176,12 +174,11 @@ mod tests {
     #[test]
     fn without_a_link_local_address_nobody_is_answered_by_ipv6() {
         let (way_back, warnings) = (WayBack::default(), Warnings::default());
-        let shared = vec!["2001:db8::53".parse().unwrap()];
-        let outside = Outside { service: 2, name: "eth0".into(), shared, hosts: Vec::new() };
+        let shared = ["2001:db8::53".parse().unwrap()];
         for asks in [true, false, true] {
             let v6 = Ways { default_route: true, network: true, asks };
             let ways = PerVersion { v4: Ways::default(), v6 };
-            way_back.judge((ways, ways), &outside, &warnings);
+            way_back.judge((ways, ways), "eth0", &shared, &warnings);
             assert_eq!(way_back.is_lost(IpVersion::V6), !asks);
         }
     }
