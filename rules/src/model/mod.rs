@@ -6,6 +6,7 @@
 mod rule;
 
 use std::{
+    collections::BTreeMap,
     fmt,
     net::{Ipv4Addr, Ipv6Addr},
     time::Duration,
@@ -20,6 +21,16 @@ pub const TABLE: &str = "onemac";
 pub fn is_agents_table(name: &str) -> bool {
     name.split('-').next() == Some(TABLE)
 }
+
+/// Counter of a rule.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Counter {
+    pub packets: u64,
+    pub bytes: u64,
+}
+
+/// The counters of each chain, in the order of its rules.
+pub(crate) type Counters = BTreeMap<String, Vec<Counter>>;
 
 /// An Ethernet address, six bytes as on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

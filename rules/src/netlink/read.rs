@@ -14,10 +14,7 @@ use super::{
     object::{self, Home},
     socket::Socket,
 };
-use crate::{
-    model::Family,
-    wanted::{Counter, Counters},
-};
+use crate::model::{Counter, Counters, Family};
 
 /// A table as it was found. Handles and counters' values are left out: no ruleset sets them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

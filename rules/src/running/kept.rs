@@ -9,21 +9,10 @@ use crate::{
     model::{Data, Family},
     netlink::{Error, Home, Netfilter, RawElement, read},
     wanted::{
-        CONNECTIONS4, CONNECTIONS6, Forward, INHERITED4, INHERITED6, MORE_CONNECTIONS4, MORE_CONNECTIONS6,
-        connection,
+        CONNECTIONS4, CONNECTIONS6, Forward, INHERITED4, INHERITED6, KeptConnection, MORE_CONNECTIONS4,
+        MORE_CONNECTIONS6, connection,
     },
 };
-
-/// A TCP connection of a client with a real server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct KeptConnection {
-    /// The client's address and port. Of an IPv6 address that was read from the rules the first four bytes are missing: zero.
-    pub client: (IpAddr, u16),
-    /// The shared address and port.
-    pub at: (IpAddr, u16),
-    /// The number of the real server.
-    pub server: u32,
-}
 
 /// A client that stays with a real server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

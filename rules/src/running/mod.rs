@@ -11,7 +11,7 @@ mod renewal;
 mod sent;
 
 pub use self::counted::Counted;
-pub use self::kept::{Forwarded, KeptClient, KeptConnection};
+pub use self::kept::{Forwarded, KeptClient};
 pub use self::probed::Probed;
 pub use self::readback::ReadBack;
 pub use self::renewal::Renewal;

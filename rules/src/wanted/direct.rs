@@ -10,15 +10,25 @@ use std::{
 use super::{
     ICMP_ERRORS, MOVING, Plan, Service, chain, directing_mac, drop,
     forward::{
-        Counters, Forward, Forwarding, RealServer, SERVERS, Sent, ServerPlace, TCP, Version, inherited_map,
-        no_server,
+        Forward, Forwarding, RealServer, SERVERS, Sent, ServerPlace, TCP, Version, inherited_map, no_server,
     },
     goto,
     ports::verdicts,
     rule,
     sets::fixed,
 };
-use crate::{model::*, running::KeptConnection};
+use crate::model::*;
+
+/// A TCP connection of a client with a real server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct KeptConnection {
+    /// The client's address and port. Of an IPv6 address that was read from the rules the first four bytes are missing: zero.
+    pub client: (IpAddr, u16),
+    /// The shared address and port.
+    pub at: (IpAddr, u16),
+    /// The number of the real server.
+    pub server: u32,
+}
 
 /// Number of TCP connections in the first map. The size is fixed, so that the agent of another release can go on with
 /// the map; a second map has the rest of [`Wanted::connections`](super::Wanted::connections).

@@ -126,16 +126,6 @@ pub struct Sent {
     pub bytes: Option<u64>,
 }
 
-/// Counter of a rule.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Counter {
-    pub packets: u64,
-    pub bytes: u64,
-}
-
-/// The counters of each chain, in the order of its rules.
-pub(crate) type Counters = BTreeMap<String, Vec<Counter>>;
-
 impl Wanted {
     /// Forwarding of a service, if it is forwarded.
     pub(super) fn forward_of(&self, service: &Service) -> Option<&Forward> {

@@ -39,14 +39,14 @@ use std::{
 };
 
 pub use self::arrival::INSIDE_MAX;
+pub use self::direct::KeptConnection;
 pub(crate) use self::direct::{connection, connection_key};
 pub use self::each_other::directing_mac;
 pub use self::elsewhere::ELSEWHERE_MAX;
 pub(crate) use self::elsewhere::{ELSEWHERE4, ELSEWHERE6};
 use self::fields::Client;
 pub(crate) use self::forward::{
-    CONNECTIONS4, CONNECTIONS6, Counter, Counters, INHERITED4, INHERITED6, MORE_CONNECTIONS4,
-    MORE_CONNECTIONS6,
+    CONNECTIONS4, CONNECTIONS6, INHERITED4, INHERITED6, MORE_CONNECTIONS4, MORE_CONNECTIONS6,
 };
 pub use self::forward::{FORWARD_SLOTS, Forward, Forwarding, RealServer, Sent, ServerPlace};
 pub use self::gateway::{Gateway, gateway_mac};

@@ -7,8 +7,8 @@ use super::{
     answering::end,
     chain,
     forward::{
-        Counters, Forward, Forwarding, RealServer, SERVERS, Sent, ServerPlace, TCP, UDP, Version,
-        inherited_map, no_server,
+        Forward, Forwarding, RealServer, SERVERS, Sent, ServerPlace, TCP, UDP, Version, inherited_map,
+        no_server,
     },
     hooked, jump,
     ports::verdicts,
