@@ -3,15 +3,15 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use super::{
-    Plan, ServerPlace, Service, chain,
+    Forwarding, Plan, ServerPlace, Service, Wanted, chain,
     forward::{SERVERS, Version},
-    gateway::{ANSWERS, answers_by_gateway, own},
     goto,
     ports::verdicts,
     rule,
 };
 use crate::model::*;
 
+pub(super) const ANSWERS: &str = "answers";
 /// Chain for ports from which servers of several services answer, and its maps.
 const BY_SERVER: &str = "answers_by_server";
 const ANSWERING4: &str = "answering4";
@@ -23,6 +23,22 @@ pub(super) fn end(address: IpAddr, port: u16) -> Key {
         IpAddr::V4(address) => Key::Ipv4Port(address, port),
         IpAddr::V6(address) => Key::Ipv6Port(address, port),
     }
+}
+
+pub(super) fn own(what: &str, service: &Service) -> String {
+    format!("{what}_{}", service.name)
+}
+
+pub(super) fn method(wanted: &Wanted, service: &Service) -> Option<Forwarding> {
+    wanted.forward_of(service).map(|forward| forward.method)
+}
+
+pub(super) fn answers_by_gateway(wanted: &Wanted, service: &Service) -> bool {
+    wanted.forward_of(service).is_some_and(|forward| match forward.method {
+        Forwarding::Nat => true,
+        Forwarding::Ipvs { .. } => !forward.servers.is_empty(),
+        Forwarding::Direct => false,
+    })
 }
 
 impl Plan<'_> {

@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::{
-    ELSEWHERE4, ELSEWHERE6, FENCE, Forwarding, PACKET_HOST, Plan, Service, SliceState, Wanted, accept, chain,
-    drop,
+    ELSEWHERE4, ELSEWHERE6, FENCE, Forwarding, PACKET_HOST, Plan, Service, SliceState, Wanted, accept,
+    answering::{ANSWERS, answers_by_gateway, method, own},
+    chain, drop,
     egress::EGRESS_PRIORITY,
     fields::*,
     forward::{SERVERS, Version, ports_set},
@@ -28,7 +29,6 @@ const GATEWAYS4: &str = "gateways4";
 const GATEWAYS6: &str = "gateways6";
 /// Map from the port of a real server to the chain of its service.
 const ANSWERING: &str = "answering";
-pub(super) const ANSWERS: &str = "answers";
 
 /// Chain for packets whose connection conntrack must know.
 pub(super) const ANSWER: &str = "answer";
@@ -132,22 +132,6 @@ fn outgoing(state: SliceState) -> Verdict {
             Verdict::Goto(OPENED.into())
         }
     }
-}
-
-pub(super) fn own(what: &str, service: &Service) -> String {
-    format!("{what}_{}", service.name)
-}
-
-pub(super) fn method(wanted: &Wanted, service: &Service) -> Option<Forwarding> {
-    wanted.forward_of(service).map(|forward| forward.method)
-}
-
-pub(super) fn answers_by_gateway(wanted: &Wanted, service: &Service) -> bool {
-    wanted.forward_of(service).is_some_and(|forward| match forward.method {
-        Forwarding::Nat => true,
-        Forwarding::Ipvs { .. } => !forward.servers.is_empty(),
-        Forwarding::Direct => false,
-    })
 }
 
 /// Destination of a packet, hashed to a slice like a client.

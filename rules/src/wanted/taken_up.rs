@@ -7,9 +7,8 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use super::{
     Forwarding, Plan, RealServer, ServerPlace, Service, Wanted,
-    answering::end,
+    answering::{end, method, own},
     forward::{SERVERS, Version},
-    gateway::{method, own},
     rule,
     sets::fixed,
 };
