@@ -62,6 +62,8 @@ pub(crate) struct Director {
 pub(crate) struct Holding {
     pub(crate) line: usize,
     pub(crate) name: String,
+    /// Line of the group of holdings that move together.
+    pub(crate) group: Option<usize>,
     pub(crate) addresses: Vec<IpAddr>,
     /// Whether the owner of the file is preferred.
     pub(crate) is_first: bool,
@@ -94,7 +96,9 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
     let mut placeholders = asked;
     let names_vips = !vips.is_empty();
     let services = each_once(services, &elsewhere, &mut lost);
+    let named: HashSet<IpAddr> = vips.iter().map(|(_, address)| *address).collect();
     let (services, mut vips) = usable(services, vips, &mut lost);
+    ask_for_unnamed(&services, named, &mut placeholders);
     let stand_ins = vip_for_marks(&services, names_vips, &mut vips, &mut placeholders);
     if vips.is_empty() {
         lost.push(Note::general("there is no address in this file that hosts could share"));
@@ -127,16 +131,12 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
     }
     let served: HashSet<IpAddr> = services.iter().filter_map(address_of).collect();
     let by_mark = services.iter().any(|service| address_of(service).is_none());
-    let mut held = Vec::new();
-    for mut holding in holdings {
-        holding.addresses.retain(|address| !by_mark && vips.contains(address) && !served.contains(address));
-        if !holding.addresses.is_empty() {
-            held.push(holding);
-        } else if holding.check.is_some() {
-            let what = "`track_script`: a host that forwards is judged by the real servers that it reaches, not by a script";
-            lost.push(Note::new(holding.line, what));
-        }
+    let mut held = held::together(holdings, &vips, &mut lost);
+    for holding in &mut held {
+        held::judge_directors(holding, &vips, &mut built, &mut lost);
+        holding.addresses.retain(|address| !by_mark && !served.contains(address));
     }
+    held.retain(|holding| !holding.addresses.is_empty());
     built.extend(held::services(&held, &hosts, &mut taken, &mut placeholders));
     if let Some((line, _)) = built.get(MAX_SERVICES) {
         let what = format_args!(
@@ -146,6 +146,7 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
         built.truncate(MAX_SERVICES);
     }
     ask_for_gateways(&built, &mut placeholders);
+    unused_gateways(&built, &gateways, &mut lost);
     general.settle(
         &built.iter().map(|(_, service)| service).collect::<Vec<_>>(),
         &mut placeholders,
@@ -276,10 +277,39 @@ fn ask_for_gateways(built: &[Built], placeholders: &mut Vec<Note>) {
         backends.filter(|b| b.method == Method::Nat && b.gateway.is_none()).collect();
     if !without.is_empty() {
         let by_ipvs = without.iter().any(|backends| backends.forwarded_by() == Engine::Ipvs);
-        let or = if by_ipvs { "" } else { ", or `snat: true`" };
+        let or = if by_ipvs { "" } else { "`snat: true`, or " };
         placeholders.push(Note::general(format_args!(
-            "`backends`, with `method: nat`: each answer must pass the host that has translated the question. Add `gateway`, the \
-             address that the servers have as their gateway; it is none of `vips`{or}"
+            "`backends`, with `method: nat`: each answer must pass the host that has translated the question. Add {or}`gateway` \
+             with the address that the servers have as their gateway, which is none of `vips`"
         )));
+    }
+}
+
+/// Adds a note on each address on the servers' side that is no service's `gateway`.
+fn unused_gateways(built: &[Built], gateways: &[(usize, IpAddr, String)], lost: &mut Vec<Note>) {
+    let used =
+        built.iter().filter_map(|(_, service)| Some(service.backends.as_ref()?.gateway.as_ref()?.address));
+    let used: HashSet<IpAddr> = used.collect();
+    for (line, address, device) in gateways.iter().filter(|(_, address, _)| !used.contains(address)) {
+        let what = format_args!(
+            "{address} on {device}, the servers' side: only a service's one `gateway` is shared there; write it as that, if the \
+             servers answer through it"
+        );
+        lost.push(Note::new(*line, what));
+    }
+}
+
+/// Asks about the addresses of virtual services that are not among the `named` shared ones, if the file names any.
+fn ask_for_unnamed(services: &[Virtual], mut named: HashSet<IpAddr>, placeholders: &mut Vec<Note>) {
+    if named.is_empty() {
+        return;
+    }
+    for service in services {
+        if let Some(address) = address_of(service).filter(|address| named.insert(*address)) {
+            let what = format_args!(
+                "`vips`: {address} is in no `virtual_ipaddress`, but the hosts share it here: take it off their devices, or remove it"
+            );
+            placeholders.push(Note::new(service.line, what));
+        }
     }
 }

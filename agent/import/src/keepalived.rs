@@ -43,7 +43,10 @@ pub fn keepalived(text: &str) -> Result<Imported, Faults> {
         source: Source { program: "keepalived", lost, ..Source::default() },
         groups: named("virtual_server_group"),
         scripts: named("vrrp_script"),
+        sync_groups: statements.iter().filter(|statement| statement.keyword() == "vrrp_sync_group").collect(),
+        members: named("vrrp_instance"),
         instances: Vec::new(),
+        is_strict: false,
         interface: None,
         script_user: None,
     };
@@ -54,7 +57,7 @@ pub fn keepalived(text: &str) -> Result<Imported, Faults> {
     reader.review(&["top"], &Statement { block: statements.clone(), ..Statement::default() });
     for statement in &statements {
         match statement.keyword() {
-            "vrrp_instance" => reader.vrrp_instance(statement, &statements),
+            "vrrp_instance" => reader.vrrp_instance(statement),
             "vrrp_sync_group" => reader.review(&["vrrp_sync_group"], statement),
             "virtual_server" => reader.virtual_server(statement),
             _ => {}
@@ -73,9 +76,13 @@ pub fn keepalived(text: &str) -> Result<Imported, Faults> {
 
 /// Whether a line has a placeholder or an instruction of Jinja, ERB, Go or shell templates.
 fn is_of_template(line: &str) -> bool {
-    let line = line.trim_start();
+    let mut line = line.trim_start().split(" #").next().unwrap_or_default().to_owned();
+    // Commands have formats of their own, as in `docker inspect -f {{.State.Running}}`.
+    if ["script", "misc_path", "notify"].iter().any(|keyword| line.starts_with(keyword)) {
+        line = line.replace("{{.", "").replace("{{ .", "");
+    }
     !line.starts_with(['#', '!'])
-        && (["{{", "{%", "<%"].iter().any(|mark| line.contains(mark)) || has_default(line))
+        && (["{{", "{%", "<%"].iter().any(|mark| line.contains(mark)) || has_default(&line))
 }
 
 /// Whether a line has a `${NAME:-DEFAULT}`.
@@ -90,7 +97,12 @@ struct Reader<'a> {
     /// Groups of virtual servers, by name.
     groups: HashMap<&'a str, &'a Statement>,
     scripts: HashMap<&'a str, &'a Statement>,
+    sync_groups: Vec<&'a Statement>,
+    /// Blocks of the VRRP instances, by name.
+    members: HashMap<&'a str, &'a Statement>,
     instances: Vec<vrrp::Instance>,
+    /// Whether instances keep to the RFC by default, and keepalived writes firewall rules for that.
+    is_strict: bool,
     /// Default device of addresses.
     interface: Option<String>,
     /// Default user of commands.
@@ -100,6 +112,24 @@ struct Reader<'a> {
 impl Reader<'_> {
     fn lost(&mut self, statement: &Statement, what: impl Display) {
         self.source.lost.push(Note::new(statement.line, what));
+    }
+
+    /// Asks the operator, at the first place only.
+    fn ask_once(&mut self, note: Note) {
+        if !self.source.asked.iter().any(|asked| asked.what == note.what) {
+            self.source.asked.push(note);
+        }
+    }
+
+    /// Asks for a shorter timeout if it delays the tries of a check. Both times are in seconds.
+    fn ask_for_interval(&mut self, check: &Statement, interval: f64, timeout: f64) {
+        if timeout > interval {
+            let what = format_args!(
+                "`interval`: tries come every {timeout} s instead of {interval} s, since a `timeout` must fit between them; lower both to \
+                 find failures as soon as before"
+            );
+            self.ask_once(Note::new(check.line, what));
+        }
     }
 
     /// The value; a wrong one is left out, with a note.
@@ -153,35 +183,41 @@ impl Reader<'_> {
 
     /// Adds a note on words behind a setting's value: keepalived ignores them, but the author meant something.
     fn one_value(&mut self, statement: &Statement) {
-        const SETTINGS: [&str; 12] = [
-            "delay_loop",
-            "lb_algo",
-            "lvs_sched",
-            "persistence_timeout",
-            "protocol",
-            "quorum",
-            "weight",
-            "uthreshold",
-            "lthreshold",
-            "retry",
-            "connect_timeout",
-            "connect_port",
-        ];
-        if let Some(rest) = statement.words.get(2..).filter(|rest| !rest.is_empty())
-            && SETTINGS.contains(&statement.keyword())
-        {
-            let rest = rest.join(" ");
-            self.lost(
-                statement,
-                format_args!("`{rest}`: keepalived reads one setting a line: write it on its own"),
-            );
-        }
+        const SETTINGS: &str = "delay_loop lb_algo lvs_sched persistence_timeout persistence_granularity protocol quorum \
+                                hysteresis weight uthreshold lthreshold retry nb_get_retry delay_before_retry connect_timeout \
+                                connect_port connect_ip virtualhost path digest misc_timeout interface state priority \
+                                virtual_router_id advert_int preempt_delay unicast_src_ip interval timeout rise fall";
+        const LISTS: &str =
+            "virtual_ipaddress virtual_ipaddress_excluded unicast_peer track_script track_interface group";
+        let keyword = statement.keyword();
+        let is_in = |list: &str| list.split(' ').any(|known| known == keyword);
+        let first = if is_in(LISTS) { 1 } else { 2 };
+        let Some(rest) = statement.words.get(first..).filter(|rest| !rest.is_empty()) else { return };
+        let what = match keyword {
+            "weight" if matches!(rest, [word] if word.ends_with("reverse")) => return,
+            "user" | "script_user" if rest[0].trim_start_matches(':') != statement.words[1] => {
+                "a command runs with its user's own group: make that one suffice"
+            }
+            "script" | "misc_path" => {
+                "keepalived ignores what follows the program: write the whole command in quotes"
+            }
+            _ if is_in(LISTS) => {
+                "keepalived reads the entries of a list in braces, one a line: write them there"
+            }
+            _ if is_in(SETTINGS) => "keepalived reads one setting a line: write it on its own",
+            _ => return,
+        };
+        self.lost(statement, format_args!("`{}`: {what}", rest.join(" ")));
     }
 
     fn global(&mut self, block: &Statement, all: &[Statement]) {
         self.review(&["global_defs"], block);
         for statement in &block.block {
             match statement.keyword() {
+                // `vrrp_iptables` without a chain turns the rules off.
+                "vrrp_strict" => {
+                    self.is_strict = block.get("vrrp_iptables").is_none_or(|rules| rules.value().is_some());
+                }
                 "default_interface" => self.interface = statement.value().map(str::to_owned),
                 "script_user" => self.script_user = statement.value().map(str::to_owned),
                 // With this keyword, keepalived does not run commands as root by default.
@@ -212,9 +248,7 @@ impl Reader<'_> {
         }
         let what = "`user: root`: keepalived runs commands as the user keepalived_script where there is one, else as root; \
                     write which";
-        if !self.source.asked.iter().any(|note| note.what == what) {
-            self.source.asked.push(Note::general(what));
-        }
+        self.ask_once(Note::general(what));
         "root".to_owned()
     }
 

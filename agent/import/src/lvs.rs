@@ -30,6 +30,8 @@ pub(crate) struct Virtual {
     /// Sum of weights, and the tolerance in it.
     pub(crate) quorum: (u32, u32),
     pub(crate) sorry: Option<(IpAddr, Option<u16>)>,
+    /// Whether a server that fails its check keeps its connections.
+    pub(crate) inhibit_on_failure: bool,
     pub(crate) check: Option<Check>,
     pub(crate) servers: Vec<RealServer>,
     /// Checks of the servers in their order, if they differ.
@@ -50,6 +52,7 @@ impl Virtual {
             netmask: None,
             quorum: (1, 0),
             sorry: None,
+            inhibit_on_failure: true,
             check: None,
             servers: Vec::new(),
             checks: Vec::new(),

@@ -483,3 +483,31 @@ fn of_twenty_thousand_services_the_first_are_carried_over() {
     let (definition, told) = read(ipvsadm, &table);
     assert_eq!((definition.services.len(), told.lines().count()), (64, 1), "{told}");
 }
+
+#[test]
+fn lines_of_statuses_add_up() {
+    let (check, told) = check("", "HTTP_GET {\nurl {\npath /\nstatus_code 204\nstatus_code 301-302\n}\n}");
+    let CheckKind::Http { status, .. } = check.kind else { panic!("{check:?}") };
+    assert_eq!((status, told.as_str()), (vec![204..=204, 301..=302], ""));
+}
+
+#[test]
+fn a_failed_server_keeps_its_connections_only_if_the_file_says_so() {
+    for (settings, real, keeps) in [
+        ("lb_algo rr", "", false),
+        ("lb_algo rr", "inhibit_on_failure", true),
+        ("lb_algo rr\ninhibit_on_failure", "", true),
+        ("lb_algo rr\ninhibit_on_failure", "inhibit_on_failure off", false),
+        ("lb_algo wlc", "", true),
+    ] {
+        let (definition, _) =
+            read(keepalived, &virtual_server(settings, &format!("{real}\nTCP_CHECK {{\n}}")));
+        assert_eq!(backends(&definition.services[0]).inhibit_on_failure, keeps, "{settings} {real}");
+    }
+}
+
+#[test]
+fn a_refused_value_is_told_with_its_place_in_the_source_alone() {
+    let (_, told) = read(keepalived, &virtual_server("", "HTTP_GET {\nurl {\npath \"/a b\"\n}\n}"));
+    assert!(told.starts_with("f:1: the check of the service http: `path`"), "{told}");
+}

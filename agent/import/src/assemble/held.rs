@@ -1,5 +1,6 @@
 //! Addresses without virtual servers: one host at a time has them, as with VRRP, since servers behind them may rely on that.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -9,6 +10,54 @@ use super::reach::Taken;
 use super::text::Host;
 use super::{Built, Holding};
 use crate::notes::Note;
+
+/// The holdings with those of their addresses that are shared, each address once. The holdings of a group become one.
+pub(super) fn together(holdings: Vec<Holding>, vips: &[IpAddr], lost: &mut Vec<Note>) -> Vec<Holding> {
+    let mut joined: Vec<Holding> = Vec::new();
+    let mut known = HashSet::new();
+    for mut holding in holdings {
+        holding.addresses.retain(|address| vips.contains(address));
+        let twice: Vec<IpAddr> =
+            holding.addresses.extract_if(.., |address| !known.insert(*address)).collect();
+        for address in twice {
+            lost.push(Note::new(
+                holding.line,
+                format_args!("the address {address} is there twice: its first place holds"),
+            ));
+        }
+        match joined.iter_mut().find(|first| first.group.is_some() && first.group == holding.group) {
+            Some(first) => first.addresses.extend(holding.addresses),
+            None if holding.addresses.is_empty() => {}
+            None => joined.push(holding),
+        }
+    }
+    joined
+}
+
+/// Gives the holding's check to the services that forward at its addresses: it says whether a director is fit.
+pub(super) fn judge_directors(holding: &Holding, vips: &[IpAddr], built: &mut [Built], lost: &mut Vec<Note>) {
+    let Some(check) = &holding.check else { return };
+    for (_, service) in built {
+        let own = if service.vips.is_empty() { vips } else { &service.vips };
+        let held = own.iter().filter(|vip| holding.addresses.contains(vip)).count();
+        let why = if held == 0 || service.check.as_ref() == Some(check) {
+            continue;
+        } else if service.check.is_some() {
+            "it has the script of another instance as its `check`; let that command try both"
+        } else if service.backends.as_ref().is_none_or(|backends| backends.check.is_none()) {
+            "its `check` judges directors only beside a `backends.check`; write both"
+        } else if service.all_failed != holding.all_failed {
+            "one `all_failed` holds for its directors and its servers; choose it, and write the script as its `check`"
+        } else {
+            service.check = Some(check.clone());
+            continue;
+        };
+        lost.push(Note::new(
+            holding.line,
+            format_args!("`track_script` for the service {}: {why}", service.name),
+        ));
+    }
+}
 
 /// The service `default` for all addresses, with a further service for each holding if these prefer different hosts.
 pub(super) fn services(

@@ -20,7 +20,14 @@ pub(super) fn prove(definition: &mut Definition, lost: &mut Vec<Note>) -> Result
                 }
             },
             Err(problems) => {
-                let first = |problem: &Problem| (definition.part(&yaml, problem.line), problem.sentence());
+                // The place in the definition is left out: the operator never sees that text.
+                let first = |problem: &Problem| {
+                    let expected = problem.expected.as_ref().map(|expected| format!("; expected {expected}"));
+                    (
+                        definition.part(&yaml, problem.line),
+                        problem.what.clone() + &expected.unwrap_or_default(),
+                    )
+                };
                 problems.iter().map(first).next().unwrap_or((None, String::new()))
             }
         };

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use onemac_definition::{Bytes, Check, CheckKind, Keyword, Method, Rcode, RecordType, TlsOptions};
 
-use super::command::{command, for_any_server};
+use super::command::for_any_server;
 use super::syntax::Statement;
 use super::{Reader, number};
 use crate::lvs::RealServer;
@@ -135,6 +135,7 @@ impl Reader<'_> {
         // A onemac check has a single interval. The one between retries finds a dead server as soon as keepalived does.
         let interval = if retries == 0 { delay_loop } else { delay.min(delay_loop) };
         let timeout = timeout.clamp(0.1, INTERVAL_MAX);
+        self.ask_for_interval(check, delay_loop, timeout);
         let interval = interval.clamp(timeout, INTERVAL_MAX);
         let time = |seconds: f64| Duration::from_millis((seconds * 1000.0).round() as u64);
         (time(interval), time(timeout), u8::try_from(retries.saturating_add(1)).unwrap_or(100).min(100))
@@ -174,8 +175,7 @@ impl Reader<'_> {
             }
             _ => {
                 let path = check.get("misc_path").unwrap_or(check);
-                let command = command(path.value().unwrap_or_default());
-                let command = self.read(path, command.map_err(|what| format!("MISC_CHECK: {what}")))?;
+                let command = self.command(path, path.value().unwrap_or_default(), "MISC_CHECK")?;
                 let mut command = for_any_server(command, &server.address.to_string());
                 if let Some(dynamic) = check.get("misc_dynamic") {
                     let what = "`misc_dynamic`: a server is well with every exit status but 1, as there, and keeps its weight; a command \
@@ -206,15 +206,14 @@ impl Reader<'_> {
             self.lost(more, format_args!("the url {path}: a check asks for one"));
         }
         self.review(&["url"], url);
-        let status =
-            url.get("status_code").map(|codes| (codes, codes.words[1..].iter().map(|code| status(code))));
-        let status = match status {
-            Some((codes, all)) => {
-                let read = self.read(codes, all.collect::<Result<Vec<_>, _>>());
-                read.filter(|all| !all.is_empty()).unwrap_or_else(|| vec![STATUS])
-            }
-            None => vec![STATUS],
-        };
+        // Several lines add up.
+        let codes =
+            url.all("status_code").flat_map(|codes| codes.words[1..].iter().map(move |code| (codes, code)));
+        let mut status: Vec<_> = codes.filter_map(|(codes, code)| self.read(codes, status(code))).collect();
+        status.dedup();
+        if status.is_empty() {
+            status.push(STATUS);
+        }
         let of = |keyword: &str| inherited(blocks, keyword).and_then(Statement::value).map(str::to_owned);
         let named = url
             .get("virtualhost")
@@ -263,9 +262,7 @@ fn status(text: &str) -> Result<RangeInclusive<u16>, String> {
         (Ok(first), Ok(last)) if (100..=599).contains(&first) && (first..=599).contains(&last) => {
             Ok(first..=last)
         }
-        _ => Err(format!(
-            "`status_code`: `{text}` is neither a status nor a range of them, so 200 to 299 are right"
-        )),
+        _ => Err(format!("`status_code`: `{text}` is neither a status nor a range of them: it is left out")),
     }
 }
 

@@ -1,12 +1,52 @@
 //! Converts keepalived's commands.
 
+use super::Reader;
+use super::syntax::Statement;
+use crate::notes::Note;
 use crate::words::words;
 
 /// Program that finds others by name: a definition needs a path.
 const BY_NAME: &str = "/usr/bin/env";
+/// Shell for commands in its syntax; `[[` and `/dev/tcp` need this one.
+const SHELL: &str = "/bin/bash";
 
-/// The words of a command.
-pub(super) fn command(text: &str) -> Result<Vec<String>, String> {
+impl Reader<'_> {
+    /// The words of the command behind a keyword. `owner` names its block in notes.
+    pub(super) fn command(&mut self, statement: &Statement, text: &str, owner: &str) -> Option<Vec<String>> {
+        let words = self.read(statement, command(text).map_err(|what| format!("{owner}: {what}")))?;
+        if !needs_shell(text) {
+            return Some(words);
+        }
+        let what = format!(
+            "`command`: `{text}` is written for a shell, and one runs it here; keepalived 2 starts none, so try whether it works"
+        );
+        self.ask_once(Note::new(statement.line, what));
+        Some(vec![SHELL.into(), "-c".into(), text.into()])
+    }
+}
+
+/// Whether a command has pipes, lists, redirections or substitutions outside quotes.
+fn needs_shell(text: &str) -> bool {
+    let mut quote = None;
+    let unquoted = |c: char| {
+        match quote {
+            Some(end) if c == end => quote = None,
+            None if c == '"' || c == '\'' => quote = Some(c),
+            None => return c,
+            Some(_) => {}
+        }
+        '_'
+    };
+    text.chars().map(unquoted).collect::<String>().split_whitespace().any(|word| {
+        word.contains(['|', '`', '<', '>'])
+            || word.contains("&&")
+            || word.contains("$(")
+            || word.ends_with(';')
+            || word == "[["
+    })
+}
+
+fn command(text: &str) -> Result<Vec<String>, String> {
     let mut words = words(text).map_err(|what| format!("`{text}`: {what}"))?;
     match words.first() {
         None => return Err("it names no command".into()),
@@ -14,6 +54,11 @@ pub(super) fn command(text: &str) -> Result<Vec<String>, String> {
         Some(_) => words.insert(0, BY_NAME.to_owned()),
     }
     Ok(words)
+}
+
+/// A command that succeeds where this one fails, and the other way round.
+pub(super) fn reversed(command: &[String]) -> Vec<String> {
+    vec!["/bin/sh".into(), "-c".into(), format!("! {}", for_shell(command))]
 }
 
 /// A command as a shell reads it.

@@ -24,6 +24,8 @@ const LEAVES: &str =
     "a check leaves by the address and device that the kernel chooses: let the server accept it from there";
 const NO_CHECK: &str =
     "there is no check of this kind: write one of another kind, or a command (`type: exec`)";
+pub(super) const ACCEPTS: &str =
+    "the hosts answer at the shared addresses: close their ports by the hosts' firewall";
 const BODY: &str = "the answer's status decides; `body` may name a text that it must hold";
 
 /// Block, treatment, and the keywords.
@@ -47,7 +49,7 @@ const TABLE: &[(&str, Use, &str)] = &[
     (
         "global_defs",
         Read,
-        "lvs_sync_daemon lvs_timeouts script_user enable_script_security default_interface",
+        "lvs_sync_daemon lvs_timeouts script_user enable_script_security default_interface vrrp_strict",
     ),
     ("global_defs", Told("`on_event` runs a command for each event, such as sendmail"), "notification_email"),
     ("global_defs", Told(EVENTS), "notify_fifo notify_fifo_script vrrp_notify_fifo vrrp_notify_fifo_script"),
@@ -149,7 +151,7 @@ const TABLE: &[(&str, Use, &str)] = &[
     ("global_defs", Nothing, "vrrp_down_timer_adverts vrrp_garp_interval vrrp_gna_interval vrrp_min_garp"),
     ("global_defs", Nothing, "vrrp_garp_extra_if vrrp_vmac_garp_intvl vrrp_lower_prio_no_advert"),
     ("global_defs", Nothing, "vrrp_higher_prio_send_advert vrrp_version vrrp_check_unicast_src"),
-    ("global_defs", Nothing, "vrrp_skip_check_adv_addr vrrp_strict vrrp_startup_delay vrrp_delay_after_boot"),
+    ("global_defs", Nothing, "vrrp_skip_check_adv_addr vrrp_startup_delay vrrp_delay_after_boot"),
     ("global_defs", Nothing, "log_unknown_vrids vrrp_owner_ignore_adverts vmac_prefix vmac_addr_prefix"),
     // keepalived's own firewall rules, for the VRRP addresses and for marks that it sets itself.
     (
@@ -172,7 +174,7 @@ const TABLE: &[(&str, Use, &str)] = &[
         "interface state priority virtual_ipaddress virtual_ipaddress_excluded unicast_src_ip",
     ),
     ("vrrp_instance", Read, "mcast_src_ip unicast_peer nopreempt preempt_delay track_script track_interface"),
-    ("vrrp_instance", Read, "virtual_router_id lvs_sync_daemon_interface"),
+    ("vrrp_instance", Read, "virtual_router_id lvs_sync_daemon_interface strict_mode"),
     ("vrrp_instance", Told(WATCHED), "track_file track_process track_bfd"),
     ("vrrp_instance", Told(NETWORK), "virtual_routes virtual_rules vrf"),
     (
@@ -181,11 +183,7 @@ const TABLE: &[(&str, Use, &str)] = &[
         "notify notify_master notify_backup notify_fault notify_stop notify_deleted",
     ),
     ("vrrp_instance", Told(EVENTS), "notify_master_rx_lower_pri smtp_alert"),
-    (
-        "vrrp_instance",
-        Told("the hosts answer at the shared addresses: close their ports by the hosts' firewall"),
-        "no_accept",
-    ),
+    ("vrrp_instance", Told(ACCEPTS), "no_accept"),
     ("vrrp_instance", Nothing, "use_vmac use_vmac_addr vmac_xmit_base use_ipvlan unicast_fault_no_peer"),
     (
         "vrrp_instance",
@@ -194,11 +192,7 @@ const TABLE: &[(&str, Use, &str)] = &[
     ),
     ("vrrp_instance", Nothing, "track_src_ip unicast_ttl version advert_int no_virtual_ipaddress"),
     ("vrrp_instance", Nothing, "promote_secondaries linkbeat_use_polling v3_checksum_as_v2 accept preempt"),
-    (
-        "vrrp_instance",
-        Nothing,
-        "skip_check_adv_addr strict_mode debug notify_priority_changes garp_master_delay",
-    ),
+    ("vrrp_instance", Nothing, "skip_check_adv_addr debug notify_priority_changes garp_master_delay"),
     ("vrrp_instance", Nothing, "garp_master_refresh garp_master_repeat garp_master_refresh_repeat"),
     ("vrrp_instance", Nothing, "garp_lower_prio_delay garp_lower_prio_repeat down_timer_adverts"),
     ("vrrp_instance", Nothing, "timer_expired_backup thread_timer_expired garp_extra_if vmac_garp_intvl"),
@@ -222,15 +216,15 @@ const TABLE: &[(&str, Use, &str)] = &[
         Read,
         "persistence_timeout persistence_granularity protocol virtualhost quorum weight",
     ),
-    ("virtual_server", Read, "sorry_server sorry_server_lvs_method real_server hysteresis"),
-    ("virtual_server", Told(EVENTS), "smtp_alert quorum_up quorum_down"),
-    ("virtual_server", Told("clients are told apart by their address"), "persistence_engine"),
-    // onemac always checks a server before it gets clients, and a failed one keeps its connections.
     (
         "virtual_server",
-        Nothing,
-        "alpha omega warmup inhibit_on_failure sorry_server_inhibit ha_suspend hashed snmp_name",
+        Read,
+        "sorry_server sorry_server_lvs_method real_server hysteresis inhibit_on_failure",
     ),
+    ("virtual_server", Told(EVENTS), "smtp_alert quorum_up quorum_down"),
+    ("virtual_server", Told("clients are told apart by their address"), "persistence_engine"),
+    // onemac always checks a server before it gets clients.
+    ("virtual_server", Nothing, "alpha omega warmup sorry_server_inhibit ha_suspend hashed snmp_name"),
     ("virtual_server", Nothing, "nat_mask"),
     (
         "real_server",
@@ -244,7 +238,8 @@ const TABLE: &[(&str, Use, &str)] = &[
     ),
     ("real_server", Told(NO_CHECK), "PING_CHECK BFD_CHECK FILE_CHECK"),
     ("real_server", Told(EVENTS), "notify_up notify_down smtp_alert"),
-    ("real_server", Nothing, "alpha warmup inhibit_on_failure snmp_name"),
+    ("real_server", Read, "inhibit_on_failure"),
+    ("real_server", Nothing, "alpha warmup snmp_name"),
     // Keywords of all checks, and of all that connect.
     ("check", Read, "retry delay_before_retry delay_loop"),
     ("check", Nothing, "warmup alpha log_all_failures"),

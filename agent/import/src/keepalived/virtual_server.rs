@@ -9,7 +9,7 @@ use onemac_definition::{Flag, Method, Protocol, Scheduler, Tunnel};
 
 use super::addresses::addresses;
 use super::syntax::Statement;
-use super::{Reader, behind, check, number};
+use super::{Reader, behind, check, is_off, number};
 use crate::lvs::{CHECKSUMS, RealServer, Target, Virtual, flag, netmask, scheduler, tunnel};
 use crate::notes::Note;
 
@@ -41,6 +41,11 @@ impl Reader<'_> {
                 service.servers.push(server);
             }
         }
+        let inhibits = |real: &Statement| {
+            real.get("inhibit_on_failure").or(block.get("inhibit_on_failure")).is_some_and(|on| !is_off(on))
+        };
+        service.inhibit_on_failure =
+            block.all("real_server").any(inhibits) || checks.iter().all(|(_, check)| check.is_none());
         let targets = self.targets(block, protocol);
         if targets.is_empty() {
             return;

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use onemac_definition::{AllFailed, Check, CheckKind, Method};
 
-use super::command::{command, for_shell};
+use super::command::{for_shell, reversed};
+use super::keywords::ACCEPTS;
 use super::syntax::Statement;
-use super::{Reader, behind, number};
+use super::{Reader, behind, is_off, number};
 use crate::assemble::{Director, Holding};
 use crate::lvs::Target;
 use crate::notes::Note;
@@ -33,18 +34,19 @@ pub(super) struct Instance {
 }
 
 impl Reader<'_> {
-    pub(super) fn vrrp_instance(&mut self, instance: &Statement, all: &[Statement]) {
+    pub(super) fn vrrp_instance(&mut self, instance: &Statement) {
         self.review(&["vrrp_instance"], instance);
         let name = instance.value().unwrap_or_default();
+        let groups = groups(name, &self.sync_groups);
         let interface = instance.get("interface").and_then(Statement::value).map(device);
         let interface = interface.or_else(|| self.interface.clone());
         let mut read = Instance {
             interface: interface.clone(),
-            is_grouped: groups(name, all).next().is_some(),
-            holding: self.holding(instance, name, all),
+            is_grouped: !groups.is_empty(),
+            holding: self.holding(instance, name, &groups),
             addresses: Vec::new(),
             tracked: std::iter::once(instance)
-                .chain(groups(name, all))
+                .chain(groups.iter().copied())
                 .flat_map(|block| block.all("track_interface").flat_map(|tracked| &tracked.block))
                 .filter(|entry| interface.as_deref() != entry.word(0))
                 .map(|entry| (entry.line, entry.words.join(" "), entry.keyword().to_owned()))
@@ -55,6 +57,7 @@ impl Reader<'_> {
             match statement.keyword() {
                 "virtual_ipaddress" | "virtual_ipaddress_excluded" => {
                     for entry in &statement.block {
+                        self.one_address(entry);
                         let text = entry.keyword();
                         let address = text.split('/').next().unwrap_or_default().parse::<IpAddr>();
                         let address =
@@ -76,6 +79,7 @@ impl Reader<'_> {
                         read.machines.push(Director { name: None, address: None });
                     }
                     for peer in &statement.block {
+                        self.one_address(peer);
                         self.machine(peer, peer.word(0), None, &mut read.machines);
                     }
                 }
@@ -95,8 +99,33 @@ impl Reader<'_> {
         self.instances.push(read);
     }
 
+    /// Adds a note on each further address in the line of a list's entry.
+    fn one_address(&mut self, entry: &Statement) {
+        for (before, word) in entry.words.iter().zip(&entry.words[1..]) {
+            let is_address = word.split('/').next().is_some_and(|text| text.parse::<IpAddr>().is_ok());
+            if is_address && !["brd", "broadcast", "peer"].contains(&before.as_str()) {
+                self.lost(
+                    entry,
+                    format_args!("`{word}`: keepalived reads one address a line: write it on its own"),
+                );
+            }
+        }
+    }
+
+    /// Adds a note if the strict mode makes an instance drop the packets to its addresses.
+    fn strict(&mut self, instance: &Statement, priority: u8) {
+        let is_strict = instance.get("strict_mode").map_or(self.is_strict, |mode| !is_off(mode));
+        if is_strict && priority != u8::MAX && instance.get("accept").or(instance.get("no_accept")).is_none()
+        {
+            let what = format_args!(
+                "the strict mode, in which keepalived drops packets to this instance's addresses: {ACCEPTS}"
+            );
+            self.lost(instance, what);
+        }
+    }
+
     /// The preferred machine for the addresses of an instance, and the conditions.
-    fn holding(&mut self, instance: &Statement, name: &str, all: &[Statement]) -> Holding {
+    fn holding(&mut self, instance: &Statement, name: &str, groups: &[&Statement]) -> Holding {
         let is_master = instance.get("state").and_then(Statement::value) == Some("MASTER");
         let priority = instance.get("priority");
         let priority = match priority {
@@ -115,9 +144,25 @@ impl Reader<'_> {
                 self.read(delay, seconds.ok_or_else(|| "`preempt_delay` takes 0 to 1000 seconds".into()))?;
             Some(Duration::from_millis((seconds * 1000.0) as u64))
         });
-        let scripts: Vec<&Statement> = std::iter::once(instance)
-            .chain(groups(name, all))
-            .flat_map(|block| block.all("track_script").flat_map(|tracked| &tracked.block))
+        self.strict(instance, priority);
+        if let Some(statement) = instance.get("nopreempt").filter(|_| is_master) {
+            let what = "`preempt`: keepalived ignores `nopreempt` with `state MASTER`, but it holds here; write `preempt: true` \
+                        to keep what keepalived did";
+            self.source.asked.push(Note::new(statement.line, what));
+        }
+        // A failure of one instance moves all of its group.
+        let members = groups.iter().flat_map(|group| members(group));
+        let mut blocks: Vec<&Statement> =
+            members.filter_map(|name| self.members.get(name).copied()).collect();
+        if blocks.is_empty() {
+            blocks.push(instance);
+        }
+        let mut known = HashSet::new();
+        let scripts: Vec<&Statement> = blocks
+            .iter()
+            .chain(groups)
+            .flat_map(|block| tracked(block))
+            .filter(|entry| known.insert(&entry.words))
             .collect();
         let delay = delay.filter(|delay| preempt && !delay.is_zero());
         let check = self.scripts(&scripts);
@@ -129,10 +174,11 @@ impl Reader<'_> {
                         needs a service without `preempt_delay`, and a `check` without the scripts that have a `weight`";
             self.lost(instance, what);
         }
-        self.ask_for_ignored(instance, priority, groups(name, all));
+        self.ask_for_ignored(instance, priority, groups, !preempt && !is_master);
         Holding {
             line: instance.line,
             name: name.to_owned(),
+            group: groups.first().map(|group| group.line),
             addresses: Vec::new(),
             is_first: is_master || priority > PRIORITY,
             preempt,
@@ -142,22 +188,23 @@ impl Reader<'_> {
         }
     }
 
-    /// Asks whether scripts are meant that keepalived ignores, since their weights cannot change the priority.
-    fn ask_for_ignored<'b>(
-        &mut self,
-        instance: &Statement,
-        priority: u8,
-        mut groups: impl Iterator<Item = &'b Statement>,
-    ) {
-        let is_fixed = priority == u8::MAX
-            || groups.any(|group| {
-                group.get("sync_group_tracking_weight").or_else(|| group.get("global_tracking")).is_none()
-            });
-        for tracked in instance.all("track_script").flat_map(|tracked| &tracked.block) {
-            if is_fixed && self.has_weight(tracked) {
+    /// Asks whether scripts are meant that keepalived ignores, since their weights cannot move the addresses.
+    fn ask_for_ignored(&mut self, instance: &Statement, priority: u8, groups: &[&Statement], stays: bool) {
+        let has_no_weights = |group: &&Statement| {
+            group.get("sync_group_tracking_weight").or_else(|| group.get("global_tracking")).is_none()
+        };
+        let why = if priority == u8::MAX || groups.iter().any(has_no_weights) {
+            "the priority is that of a group or 255"
+        } else if stays {
+            "with `nopreempt` a lower priority moves nothing"
+        } else {
+            return;
+        };
+        for tracked in tracked(instance) {
+            if self.has_weight(tracked) {
                 let what = format_args!(
-                    "`check`: keepalived ignores the script {}, since it has a `weight`, and the priority is that of a group or 255; \
-                     remove `check` if nothing depends on it",
+                    "`check`: keepalived ignores the script {}, since it has a `weight`, and {why}; remove `check` if nothing \
+                     depends on it",
                     tracked.keyword()
                 );
                 self.source.asked.push(Note::new(tracked.line, what));
@@ -174,48 +221,66 @@ impl Reader<'_> {
 
     /// One check that runs all of these scripts.
     fn scripts(&mut self, tracked: &[&Statement]) -> Option<Check> {
-        let mut all: Option<(Vec<String>, Check)> = None;
+        let mut commands = Vec::new();
+        let mut all: Option<(String, Check)> = None;
         for entry in tracked {
             let name = entry.keyword();
             let Some(script) = self.scripts.get(name).copied() else {
                 self.lost(entry, format_args!("there is no vrrp_script `{name}` in this file"));
                 continue;
             };
-            if entry.words.iter().any(|word| word == "reverse") {
+            if let Some(more) = entry.value().filter(|word| *word != "weight") {
                 self.lost(
                     entry,
-                    format_args!("the script {name}: `reverse`: let the command say the opposite"),
+                    format_args!("`{more}`: keepalived reads one script a line: write it on its own"),
                 );
             }
-            let Some((words, check)) = self.script(script) else { continue };
-            match &mut all {
-                None => all = Some((words, check)),
-                Some((commands, one)) => {
-                    // The scripts run one after the other, so their timeouts add up, but a failure is found as soon.
-                    commands.push("&&".into());
-                    commands.extend(words);
-                    one.interval = one.interval.max(check.interval);
-                    one.timeout = (one.timeout + check.timeout).min(one.interval);
-                    (one.fall, one.rise) = (one.fall.max(check.fall), one.rise.max(check.rise));
-                }
+            let Some((words, user, mut check)) = self.script(script) else { continue };
+            let is_reversed = entry.word(3).or_else(|| script.get("weight")?.word(2)) == Some("reverse");
+            if is_reversed {
+                (check.fall, check.rise) = (check.rise, check.fall);
             }
+            commands.push(if is_reversed { reversed(&words) } else { words });
+            let Some((first, one)) = &mut all else {
+                all = Some((user, check));
+                continue;
+            };
+            if user != *first {
+                let what = format_args!(
+                    "the user {user} of the script {name}: a service has one `check`, which runs as {first}; let that user run it"
+                );
+                self.lost(entry, what);
+            }
+            if (one.interval, one.fall, one.rise) != (check.interval, check.fall, check.rise) {
+                let what = format_args!(
+                    "`check`: the script {name} shares it with others, so the highest `interval`, `fall` and `rise` hold for all; \
+                     lower them to find failures as soon as before"
+                );
+                self.ask_once(Note::new(entry.line, what));
+            }
+            // The scripts run one after the other, so their timeouts add up, but a failure is found as soon.
+            one.interval = one.interval.max(check.interval);
+            one.timeout = (one.timeout + check.timeout).min(one.interval);
+            (one.fall, one.rise) = (one.fall.max(check.fall), one.rise.max(check.rise));
         }
-        let (words, mut check) = all?;
-        if let CheckKind::Exec { command, .. } = &mut check.kind
-            && words.iter().any(|word| word == "&&")
-        {
-            let parts = words.split(|word| word == "&&").map(for_shell);
-            *command = vec!["/bin/sh".into(), "-c".into(), parts.collect::<Vec<_>>().join(" && ")];
-        }
-        Some(check)
+        let (user, check) = all?;
+        let command = match &commands[..] {
+            [only] => only.clone(),
+            several => {
+                let parts: Vec<String> = several.iter().map(|words| for_shell(words)).collect();
+                vec!["/bin/sh".into(), "-c".into(), parts.join(" && ")]
+            }
+        };
+        Some(Check { kind: CheckKind::Exec { command, user: Some(user) }, ..check })
     }
 
-    fn script(&mut self, script: &Statement) -> Option<(Vec<String>, Check)> {
+    /// The command of a script, its user, and the check that runs it alone.
+    fn script(&mut self, script: &Statement) -> Option<(Vec<String>, String, Check)> {
         self.review(&["vrrp_script"], script);
-        let path = script.get("script").unwrap_or(script);
-        let words = command(path.value().filter(|_| path != script).unwrap_or_default());
-        let name = script.value().unwrap_or_default();
-        let words = self.read(path, words.map_err(|what| format!("the script {name}: {what}")))?;
+        let path = script.get("script");
+        let owner = format!("the script {}", script.value().unwrap_or_default());
+        let text = path.and_then(Statement::value).unwrap_or_default();
+        let words = self.command(path.unwrap_or(script), text, &owner)?;
         let mut seconds = |keyword: &str, default: f64| {
             let Some(statement) = script.get(keyword) else { return default };
             let value =
@@ -232,14 +297,12 @@ impl Reader<'_> {
             self.read(statement, number::<u8>(statement.value(), keyword)).map(|times| times.clamp(1, 100))
         };
         let (fall, rise) = (times("fall").unwrap_or(1), times("rise").unwrap_or(1));
-        if script.get("weight").is_some_and(|weight| weight.word(2) == Some("reverse")) {
-            self.lost(script, format_args!("the script {name}: `reverse`: let the command say the opposite"));
-        }
+        self.ask_for_interval(script, interval, timeout);
         let user = self.user(script.get("user"));
         let time = |seconds: f64| Duration::from_millis((seconds * 1000.0).round() as u64);
-        let kind = CheckKind::Exec { command: words.clone(), user: Some(user) };
+        let kind = CheckKind::Exec { command: words.clone(), user: Some(user.clone()) };
         let (interval, timeout) = (time(interval.max(timeout)), time(timeout));
-        Some((words, Check { kind, port: None, interval, timeout, fall, rise, feedback: false }))
+        Some((words, user, Check { kind, port: None, interval, timeout, fall, rise, feedback: false }))
     }
 
     fn machine(
@@ -338,12 +401,18 @@ impl Reader<'_> {
 }
 
 /// The groups of instances that have the one of this name.
-fn groups<'a>(name: &'a str, all: &'a [Statement]) -> impl Iterator<Item = &'a Statement> {
-    all.iter().filter(move |group| {
-        let has = |entry: &Statement| entry.words.iter().any(|word| word == name);
-        group.keyword() == "vrrp_sync_group"
-            && group.all("group").any(|members| members.block.iter().any(has))
-    })
+fn groups<'a>(name: &str, all: &[&'a Statement]) -> Vec<&'a Statement> {
+    all.iter().copied().filter(|group| members(group).any(|member| member == name)).collect()
+}
+
+/// The names of a group's instances.
+fn members(group: &Statement) -> impl Iterator<Item = &str> {
+    group.all("group").flat_map(|members| &members.block).flat_map(|entry| &entry.words).map(String::as_str)
+}
+
+/// The entries of a block's `track_script`.
+fn tracked(block: &Statement) -> impl Iterator<Item = &Statement> {
+    block.all("track_script").flat_map(|tracked| &tracked.block)
 }
 
 /// Whether these are the two sides of a router: addresses on several devices that move together, and nothing is served there.

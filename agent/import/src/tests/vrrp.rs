@@ -105,7 +105,8 @@ fn what_has_no_virtual_server_is_held_by_one_host() {
     assert!(told.lines().count() == 1 && told.starts_with("f:6: `track_script`"), "{told}");
     let (definition, told) = read(keepalived, &all.replace("192.0.2.1\n}\n}", "192.0.2.1\n192.0.2.2\n}\n}"));
     let rest = definition.service("default").unwrap();
-    assert_eq!((rest.mode, rest.check.is_some(), told.as_str()), (Mode::Single, true, ""));
+    assert_eq!((rest.mode, rest.check.is_some()), (Mode::Single, true));
+    assert!(told.lines().count() == 1 && told.contains("`track_script` for the service http"), "{told}");
 }
 
 #[test]
@@ -161,10 +162,154 @@ fn an_address_on_another_device_is_told_and_left_out() {
     assert!(told.contains("f:12: 10.0.0.1 is on the device eth1"), "{told}");
 }
 
+/// A script `s` with these settings, and an instance with this entry in its `track_script`.
+fn tracking(script: &str, entry: &str) -> String {
+    format!("vrrp_script s {{\n{script}\n}}\n")
+        + &instance("one", &format!("track_script {{\n{entry}\n}}"), "192.0.2.1")
+}
+
+fn command(service: &Service) -> String {
+    let Some(CheckKind::Exec { command, .. }) = service.check.as_ref().map(|check| &check.kind) else {
+        panic!("{service:?}")
+    };
+    command.join(" ")
+}
+
+fn asked(text: &str) -> String {
+    keepalived(text).unwrap().placeholders.iter().map(|note| note.at("f")).collect::<Vec<_>>().join("\n")
+}
+
 #[test]
-fn a_script_that_counts_the_other_way_round_is_told() {
-    let tracked = "track_script {\ns weight 5 reverse\n}";
-    let text = "vrrp_script s {\nscript /bin/true\n}\n".to_owned() + &instance("one", tracked, "192.0.2.1");
+fn a_script_counts_the_other_way_round() {
+    for (weight, entry, expected) in [
+        ("", "s weight 5 reverse", "/bin/sh -c ! /bin/busy"),
+        ("weight 0 reverse", "s", "/bin/sh -c ! /bin/busy"),
+        ("weight 5 reverse", "s weight 5 noreverse", "/bin/busy"),
+    ] {
+        let (definition, told) = read(keepalived, &tracking(&format!("script /bin/busy\n{weight}"), entry));
+        assert_eq!((command(&definition.services[0]).as_str(), told.as_str()), (expected, ""));
+    }
+}
+
+#[test]
+fn a_shell_runs_what_is_written_for_one() {
+    for (script, by_shell) in [
+        ("ss -ltn | grep -q :25", true),
+        ("</dev/tcp/::1/25", true),
+        ("[[ -e /run/hold ]] && exit 1 || exit 0", true),
+        ("/bin/probe 2>/dev/null", true),
+        ("/bin/sh -c 'a | b'", false),
+        ("/bin/probe /x?a=1&b=2", false),
+        ("/bin/probe -f {{.Up}}", false),
+    ] {
+        let text = tracking(&format!("script \"{script}\""), "s");
+        let (definition, told) = read(keepalived, &text);
+        assert_eq!(
+            command(&definition.services[0]) == format!("/bin/bash -c {script}"),
+            by_shell,
+            "{script}"
+        );
+        assert_eq!((asked(&text).contains("f:2: `command`"), told.as_str()), (by_shell, ""), "{script}");
+    }
+}
+
+#[test]
+fn words_that_keepalived_passes_over_are_told() {
+    let script = "script /bin/probe";
+    for (text, part) in [
+        (instance("one", "", "192.0.2.1 192.0.2.2/24"), "`192.0.2.2/24`"),
+        (instance("one", "unicast_peer { 192.0.2.7 192.0.2.8 }", "192.0.2.1"), "`192.0.2.8`"),
+        (instance("one", "priority 90 nopreempt", "192.0.2.1"), "`nopreempt`"),
+        (instance("one", "track_script s", "192.0.2.1"), "in braces"),
+        (tracking(script, "s t"), "`t`"),
+        (tracking("script /bin/probe --deep", "s"), "in quotes"),
+        (tracking(&format!("{script}\nuser bob staff"), "s"), "`staff`"),
+    ] {
+        let (_, told) = read(keepalived, &text);
+        assert!(told.lines().count() == 1 && told.contains(part), "{text}{told}");
+    }
+    let text = tracking(&format!("{script}\nuser bob bob"), "s").replace("2.1", "2.1/24 brd 192.0.2.255");
+    assert_eq!(read(keepalived, &text).1, "");
+}
+
+#[test]
+fn the_strict_mode_is_told_where_it_drops_packets() {
+    for (global, own, lines) in [
+        ("vrrp_strict", "", 1),
+        ("", "strict_mode", 1),
+        ("vrrp_strict", "strict_mode off", 0),
+        ("vrrp_strict", "accept", 0),
+        ("vrrp_strict", "priority 255", 0),
+        ("vrrp_strict\nvrrp_iptables", "", 0),
+    ] {
+        let text = format!("global_defs {{\n{global}\n}}\n") + &instance("one", own, "192.0.2.1");
+        assert_eq!(read(keepalived, &text).1.lines().count(), lines, "{text}");
+    }
+}
+
+#[test]
+fn what_works_differently_here_is_asked_for() {
+    let with = |script: &str, own: &str| {
+        tracking(&format!("script /bin/a\n{script}"), "s").replace("eth0", &format!("eth0\n{own}"))
+    };
+    let second = "vrrp_script t {\nscript /bin/b\ninterval 9\n}\n";
+    for (text, part) in [
+        (with("", "state MASTER\nnopreempt"), "ignores `nopreempt`"),
+        (with("weight -9", "nopreempt"), "a lower priority moves nothing"),
+        (with("interval 2\ntimeout 7", ""), "every 7 s instead of 2 s"),
+        (virtual_server("delay_loop 2", "TCP_CHECK {\n}"), "every 5 s instead of 2 s"),
+        (tracking("script /bin/a", "s\nt") + second, "the script t shares it"),
+        (
+            instance("one", "", "192.0.2.9") + &virtual_server("", ""),
+            "192.0.2.1 is in no `virtual_ipaddress`",
+        ),
+    ] {
+        assert!(asked(&text).contains(part), "{text}{}", asked(&text));
+    }
+}
+
+#[test]
+fn a_second_user_of_scripts_is_told() {
+    let text = tracking("script /bin/a\nuser ann", "s\nt") + "vrrp_script t {\nscript /bin/b\nuser bob\n}\n";
     let (_, told) = read(keepalived, &text);
-    assert!(told.contains("`reverse`"), "{told}");
+    assert!(told.lines().count() == 1 && told.contains("the user bob of the script t"), "{told}");
+}
+
+#[test]
+fn the_addresses_of_a_group_move_together() {
+    let text = "vrrp_sync_group g {\ngroup {\ntwo\none\n}\n}\n".to_owned()
+        + &instance("two", "", "192.0.2.2")
+        + &tracking("script /bin/a", "s")
+        + &instance("three", "state MASTER", "192.0.2.3");
+    let (definition, told) = read(keepalived, &text);
+    let group = definition.service("two").unwrap();
+    assert_eq!((group.vips.len(), command(group).as_str(), told.as_str()), (2, "/bin/a", ""));
+    assert_eq!(definition.service("three").unwrap().check, None);
+}
+
+#[test]
+fn a_script_says_whether_a_director_is_fit() {
+    let checked = virtual_server("", "TCP_CHECK {\n}");
+    let (definition, told) = read(keepalived, &(tracking("script /bin/a", "s") + &checked));
+    assert_eq!((command(&definition.services[0]).as_str(), told.as_str()), ("/bin/a", ""));
+    // With `all_failed: silent`, a script that only lowered the priority would silence the service.
+    let (definition, told) = read(keepalived, &(tracking("script /bin/a", "s weight -5") + &checked));
+    assert!(definition.services[0].check.is_none() && told.contains("`all_failed`"), "{told}");
+}
+
+#[test]
+fn an_address_that_is_there_twice_costs_no_service() {
+    let text = instance("one", "state MASTER", "192.0.2.1\n192.0.2.1")
+        + &instance("two", "", "192.0.2.1\n192.0.2.2");
+    let (definition, told) = read(keepalived, &text);
+    assert_eq!(["one", "two"].map(|name| definition.service(name).unwrap().vips.len()), [1, 1]);
+    assert_eq!(told.matches("192.0.2.1 is there twice").count(), 2, "{told}");
+}
+
+#[test]
+fn an_address_beside_the_servers_gateway_is_told() {
+    let inner = instance("in", "", "10.0.0.254\n10.0.0.253").replace("eth0", "eth1");
+    let text = instance("out", "", "192.0.2.1") + &inner + &virtual_server("lb_kind NAT", "");
+    let (_, told) = read(keepalived, &text);
+    assert!(told.lines().count() == 1 && told.contains("10.0.0.253 on eth1"), "{told}");
 }

@@ -3,7 +3,7 @@
 #   `secret_file`: make it with `onemac keygen secret.key`
 #   the virtual server of 192.0.2.10 80: keepalived takes UDP where no `protocol` is written, so its service has `protocols: [udp]`; write `tcp` if that is meant
 #   `hosts`: write the machines that forward, each with its name, its own address and the device on which clients arrive
-#   `backends`, with `method: nat`: each answer must pass the host that has translated the question. Add `gateway`, the address that the servers have as their gateway; it is none of `vips`
+#   `backends`, with `method: nat`: each answer must pass the host that has translated the question. Add `gateway` with the address that the servers have as their gateway, which is none of `vips`
 
 cluster: imported
 secret_file: secret.key

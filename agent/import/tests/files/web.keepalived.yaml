@@ -2,7 +2,7 @@
 #   `cluster`: a name for the cluster
 #   `secret_file`: make it with `onemac keygen secret.key`
 #   `hosts`: write the names of these machines (`hostname` on each)
-#   `backends`, with `method: nat`: each answer must pass the host that has translated the question. Add `gateway`, the address that the servers have as their gateway; it is none of `vips`
+#   `backends`, with `method: nat`: each answer must pass the host that has translated the question. Add `gateway` with the address that the servers have as their gateway, which is none of `vips`
 
 cluster: imported
 secret_file: secret.key
