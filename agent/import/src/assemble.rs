@@ -65,6 +65,8 @@ pub(crate) struct Holding {
     /// Line of the group of holdings that move together.
     pub(crate) group: Option<usize>,
     pub(crate) addresses: Vec<IpAddr>,
+    /// Priority of the owner of the file.
+    pub(crate) priority: u8,
     /// Whether the owner of the file is preferred.
     pub(crate) is_first: bool,
     /// Whether a preferred machine takes the addresses back when it returns, and how long it waits before.

@@ -46,6 +46,7 @@ pub fn keepalived(text: &str) -> Result<Imported, Faults> {
         sync_groups: statements.iter().filter(|statement| statement.keyword() == "vrrp_sync_group").collect(),
         members: named("vrrp_instance"),
         instances: Vec::new(),
+        master_priority: vrrp::master_priority(&statements),
         is_strict: false,
         interface: None,
         script_user: None,
@@ -101,6 +102,8 @@ struct Reader<'a> {
     /// Blocks of the VRRP instances, by name.
     members: HashMap<&'a str, &'a Statement>,
     instances: Vec<vrrp::Instance>,
+    /// Highest priority of the instances that begin as master.
+    master_priority: u8,
     /// Whether instances keep to the RFC by default, and keepalived writes firewall rules for that.
     is_strict: bool,
     /// Default device of addresses.

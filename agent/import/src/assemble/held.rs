@@ -87,10 +87,9 @@ pub(super) fn services(
     } else {
         built.push((first.line, held(first, hosts)));
     }
-    // With two hosts, an address that prefers this one determines the order.
-    if holdings.iter().any(|holding| holding.preempt)
-        && (hosts.len() > 2 || holdings.iter().all(|h| !h.is_first))
-    {
+    // With two hosts, an address that prefers this one determines the order, unless another one does so with another priority.
+    let preferred: HashSet<u8> = holdings.iter().filter(|h| h.is_first).map(|h| h.priority).collect();
+    if holdings.iter().any(|holding| holding.preempt) && (hosts.len() > 2 || preferred.len() != 1) {
         placeholders.push(Note::general(
             "`hosts` of the services: write them in the order of their priorities, which this file does not say of other hosts",
         ));

@@ -180,7 +180,9 @@ impl Reader<'_> {
             name: name.to_owned(),
             group: groups.first().map(|group| group.line),
             addresses: Vec::new(),
-            is_first: is_master || priority > PRIORITY,
+            priority,
+            // Below the priority of a `MASTER` in the same file, an instance is the backup of another machine.
+            is_first: is_master || priority > PRIORITY && priority >= self.master_priority,
             preempt,
             delay,
             check,
@@ -398,6 +400,12 @@ impl Reader<'_> {
             source.holdings.extend(Some(holding).filter(|holding| !holding.addresses.is_empty()));
         }
     }
+}
+
+/// The highest priority of an instance with `state MASTER`; 0 without one.
+pub(super) fn master_priority(all: &[Statement]) -> u8 {
+    let masters = all.iter().filter(|block| block.get("state").and_then(Statement::value) == Some("MASTER"));
+    masters.filter_map(|master| master.get("priority")?.value()?.parse().ok()).max().unwrap_or(0)
 }
 
 /// The groups of instances that have the one of this name.

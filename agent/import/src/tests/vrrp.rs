@@ -313,3 +313,15 @@ fn an_address_beside_the_servers_gateway_is_told() {
     let (_, told) = read(keepalived, &text);
     assert!(told.lines().count() == 1 && told.contains("10.0.0.253 on eth1"), "{told}");
 }
+
+#[test]
+fn high_priorities_are_crossed_too() {
+    let two = |state: &str| {
+        instance("north", &format!("state {state}\npriority 200"), "192.0.2.10")
+            + &instance("south", "priority 150", "192.0.2.20")
+    };
+    let (definition, _) = read(keepalived, &two("MASTER"));
+    assert_eq!(definition.service("south").unwrap().hosts[0].name, "director2");
+    let is_asked = |state| asked(&two(state)).contains("order of their priorities");
+    assert_eq!((is_asked("MASTER"), is_asked("BACKUP")), (false, true));
+}
