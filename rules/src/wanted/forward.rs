@@ -6,7 +6,7 @@
 //! Common parts of the methods: [`direct`](super::direct) sends frames on without translation, [`nat`](super::nat)
 //! translates.
 
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{net::IpAddr, time::Duration};
 
 use super::{
     Affinity, Persistence, Plan, Service, VIPS4, VIPS6, Wanted, drop, fields::*, goto, ports::verdicts, rule,
