@@ -43,6 +43,8 @@ pub(crate) struct Source {
     pub(crate) holdings: Vec<Holding>,
     /// The device on which clients arrive, where it is known.
     pub(crate) interface: Option<String>,
+    /// Distance of the gossip port from the usual one, for a further agent of the hosts.
+    pub(crate) port_offset: u16,
     pub(crate) general: General,
     /// Settings that are not in the file, for the operator to fill in.
     pub(crate) asked: Vec<Note>,
@@ -91,6 +93,7 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
         directors,
         holdings,
         interface,
+        port_offset,
         mut general,
         asked,
         mut lost,
@@ -154,7 +157,7 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
         &mut placeholders,
         &mut lost,
     );
-    let mut definition = text::Definition { program, vips, hosts, general, built, placeholders };
+    let mut definition = text::Definition { port_offset, program, vips, hosts, general, built, placeholders };
     let yaml = proof::prove(&mut definition, &mut lost)?;
     lost.sort();
     lost.dedup();

@@ -28,6 +28,15 @@ use syntax::Statement;
 ///
 /// If nothing in the file can be converted, with the reasons.
 pub fn keepalived(text: &str) -> Result<Imported, Faults> {
+    keepalived_on(text, None)
+}
+
+/// Like [`keepalived`], for the addresses on one device alone, if one is named.
+///
+/// # Errors
+///
+/// Also if no address is on that device.
+pub fn keepalived_on(text: &str, device: Option<&str>) -> Result<Imported, Faults> {
     if let Some(line) = text.lines().position(is_of_template) {
         let what =
             "this is a template, without its values: import the file that it makes, as a director has it";
@@ -64,7 +73,7 @@ pub fn keepalived(text: &str) -> Result<Imported, Faults> {
             _ => {}
         }
     }
-    reader.finish();
+    reader.finish(device)?;
     let Reader { mut source, .. } = reader;
     if source.services.is_empty() && source.vips.is_empty() {
         source.lost.push(Note::general(

@@ -16,7 +16,7 @@ mod tests;
 mod words;
 
 pub use ipvsadm::ipvsadm;
-pub use keepalived::keepalived;
+pub use keepalived::{keepalived, keepalived_on};
 pub use notes::{Faults, Note};
 
 /// A definition that was made from another program's file.

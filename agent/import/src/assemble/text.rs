@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
 
-use onemac_definition::{Affinity, GATEWAY_DEVICE, SHARED_DEVICE, Service, address_fault, services_to_yaml};
+use onemac_definition::{Affinity, Service, address_fault, is_agents_device, services_to_yaml};
 
 use super::{Built, Director};
 use crate::general::General;
@@ -75,7 +75,8 @@ fn fit(director: &Director) -> Director {
 fn is_device(name: &str) -> bool {
     (1..=15).contains(&name.len())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
-        && ![SHARED_DEVICE, GATEWAY_DEVICE, "lo", "all", "default", ".", ".."].contains(&name)
+        && !is_agents_device(name)
+        && !["lo", "all", "default", ".", ".."].contains(&name)
 }
 
 /// A definition that is not printed yet.
@@ -83,6 +84,7 @@ pub(super) struct Definition {
     pub(super) program: &'static str,
     pub(super) vips: Vec<IpAddr>,
     pub(super) hosts: Vec<Host>,
+    pub(super) port_offset: u16,
     pub(super) general: General,
     pub(super) built: Vec<Built>,
     pub(super) placeholders: Vec<Note>,
@@ -116,7 +118,7 @@ impl Definition {
         let vips: Vec<String> = self.vips.iter().map(vip).collect();
         let _ = writeln!(out, "vips: [{}]\nhosts:", vips.join(", "));
         for Host { name, gossip, interface } in &self.hosts {
-            let gossip = std::net::SocketAddr::new(*gossip, GOSSIP_PORT);
+            let gossip = std::net::SocketAddr::new(*gossip, GOSSIP_PORT + self.port_offset);
             let _ = writeln!(out, "  - {{ name: {name}, gossip: \"{gossip}\", interface: \"{interface}\" }}");
         }
         out += &self.general.to_yaml();

@@ -12,7 +12,7 @@ use super::syntax::Statement;
 use super::{Reader, behind, is_off, number};
 use crate::assemble::{Director, Holding};
 use crate::lvs::Target;
-use crate::notes::Note;
+use crate::notes::{Faults, Note};
 
 /// Default priority of an instance.
 const PRIORITY: u8 = 100;
@@ -326,7 +326,7 @@ impl Reader<'_> {
 
     /// Finds the clients' device: the one of the virtual servers' addresses. Directors that translate share another address on
     /// the servers' side, through which answers come back: this becomes a `gateway`, not one of the `vips`.
-    pub(super) fn finish(&mut self) {
+    pub(super) fn finish(&mut self, chosen: Option<&str>) -> Result<(), Faults> {
         let instances = std::mem::take(&mut self.instances);
         let Reader { source, .. } = self;
         let served: HashSet<IpAddr> = source
@@ -347,7 +347,7 @@ impl Reader<'_> {
         if is_router {
             source.asked.push(Note::general(
                 "`router`: addresses on several devices move together, as those of a router do, whose clients are taken to be on \
-                 the device of `hosts`; if the hosts serve clients themselves, remove `router`, and make a cluster for each device",
+                 the device of `hosts`; if the hosts serve clients themselves, remove `router`, and import each with --interface",
             ));
         }
         // A router's clients are on the side of the private addresses.
@@ -355,11 +355,33 @@ impl Reader<'_> {
             |(_, address, _): &&(usize, IpAddr, _)| matches!(address, IpAddr::V4(v4) if v4.is_private());
         let inside =
             addresses().find(is_private).filter(|_| is_router).and_then(|(.., device)| device.clone());
-        let first = outside
+        let usual = outside
             .first()
             .cloned()
             .or(inside)
             .or_else(|| addresses().find_map(|(.., device)| device.clone()));
+        let first = chosen.map(str::to_owned).or(usual.clone());
+        if first != usual {
+            let on = |device: &Option<String>| *device == first;
+            let here: HashSet<IpAddr> =
+                addresses().filter(|(.., device)| on(device)).map(|it| it.1).collect();
+            let Some(place) = addresses().position(|(.., device)| on(device)) else {
+                let what = format!(
+                    "no virtual_ipaddress is on {}: leave --interface out",
+                    chosen.unwrap_or_default()
+                );
+                return Err(Faults(vec![Note::general(what)]));
+            };
+            // The hosts' agents may gossip at one address.
+            source.port_offset = 1 + place.min(1000) as u16;
+            // All others belong to the usual device.
+            source
+                .services
+                .retain(|it| matches!(it.target, Target::Address { address, .. } if here.contains(&address)));
+            source.asked.push(Note::general(
+                "a further agent runs this: name the file /etc/onemac/NAME.yaml, then `systemctl enable --now onemac@NAME`",
+            ));
+        }
         source.interface.clone_from(&first);
         source.directors = machines(&instances, first.as_ref());
         for Instance { mut holding, addresses, tracked, .. } in instances {
@@ -371,7 +393,10 @@ impl Reader<'_> {
                 source.lost.push(Note::new(line, what));
             }
             for (line, address, device) in addresses {
-                match device.filter(|device| first.as_ref().is_some_and(|first| first != device)) {
+                match device
+                    .or(usual.clone())
+                    .filter(|device| first.as_ref().is_some_and(|first| first != device))
+                {
                     None => {
                         source.vips.push((line, address));
                         holding.addresses.push(address);
@@ -379,6 +404,9 @@ impl Reader<'_> {
                     Some(device) if translates && !outside.is_empty() && !outside.contains(&device) => {
                         source.gateways.push((line, address, device));
                     }
+                    Some(_) if chosen.is_some() => source.services.retain(
+                        |it| !matches!(it.target, Target::Address { address: its, .. } if its == address),
+                    ),
                     Some(device) if is_router => {
                         let what = format_args!(
                             "{address} on {device}, a router's other side: hosts of the cluster forward in their own names; in NAT rules, write \
@@ -389,8 +417,8 @@ impl Reader<'_> {
                     Some(device) => {
                         let first = first.as_deref().unwrap_or_default();
                         let what = format_args!(
-                            "{address} is on the device {device}, and a cluster has one on which clients arrive, here {first}: leave \
-                             that address to keepalived, or make another cluster for it"
+                            "{address} is on the device {device}, and a cluster has one on which clients arrive, here {first}: \
+                             `--interface {device}` imports that device, for a further agent"
                         );
                         source.lost.push(Note::new(line, what));
                         source.elsewhere.insert(address);
@@ -399,6 +427,7 @@ impl Reader<'_> {
             }
             source.holdings.extend(Some(holding).filter(|holding| !holding.addresses.is_empty()));
         }
+        Ok(())
     }
 }
 

@@ -124,6 +124,22 @@ fn two_sides_that_move_together_are_a_router() {
     assert!(!definition.router);
 }
 
+#[test]
+fn each_device_is_a_definition_of_its_own() {
+    let second = instance("b", "", "198.51.100.1").replace("eth0", "eth0.8");
+    let text = instance("a", "", "192.0.2.1") + &second + &virtual_server("", "");
+    let (usual, told) = read(keepalived, &text);
+    assert!(told.lines().count() == 1 && told.contains("`--interface eth0.8`"), "{told}");
+    let (chosen, told) = read(|text| crate::keepalived_on(text, Some("eth0")), &text);
+    assert_eq!((&chosen, told.as_str()), (&usual, ""));
+    let (further, told) = read(|text| crate::keepalived_on(text, Some("eth0.8")), &text);
+    assert_eq!((format!("{:?}", further.vips).as_str(), told.as_str()), ("[198.51.100.1]", ""));
+    assert_eq!(further.hosts[0].interface, "eth0.8");
+    assert_ne!(further.hosts[0].gossip.port(), usual.hosts[0].gossip.port());
+    assert!(further.services.iter().all(|service| service.backends.is_none()));
+    assert!(faults(|text| crate::keepalived_on(text, Some("eth9")), &text).contains("is on eth9"));
+}
+
 /// IPv6 instances begin with a link-local address.
 #[test]
 fn an_address_that_nobody_can_share_costs_no_other() {
