@@ -489,5 +489,8 @@ pub enum Import {
     Keepalived {
         /// The file; `-` is standard input.
         file: PathBuf,
+        /// Only the addresses on this device: each device has a definition and an agent of its own.
+        #[arg(long, value_name = "DEVICE")]
+        interface: Option<String>,
     },
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use onemac_import::{Faults, Imported, Note, ipvsadm, keepalived};
+use onemac_import::{Faults, Note, ipvsadm, keepalived_on};
 
 use crate::cli::Import;
 use crate::failure::{Failure, Result};
@@ -13,10 +13,10 @@ const DEPTH: usize = 16;
 
 /// Prints the definition to standard output. Notes on settings to fill in, and on those that were lost, go to standard error.
 pub fn import(source: &Import) -> Result<()> {
-    type Read = fn(&str) -> std::result::Result<Imported, Faults>;
-    let (file, read): (&Path, Read) = match source {
-        Import::Ipvsadm { file } => (file, ipvsadm),
-        Import::Keepalived { file } => (file, keepalived),
+    let (Import::Ipvsadm { file } | Import::Keepalived { file, .. }) = source;
+    let read = |text: &str| match source {
+        Import::Ipvsadm { .. } => ipvsadm(text),
+        Import::Keepalived { interface, .. } => keepalived_on(text, interface.as_deref()),
     };
     // `-` and /dev/stdin alike, so that `ipvsadm -S -n` can be read directly.
     let path = if file == Path::new("-") { Path::new("/dev/stdin") } else { file };
