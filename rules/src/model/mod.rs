@@ -6,6 +6,7 @@
 mod rule;
 
 use std::{
+    collections::BTreeMap,
     fmt,
     net::{Ipv4Addr, Ipv6Addr},
     time::Duration,
@@ -13,8 +14,23 @@ use std::{
 
 pub use self::rule::*;
 
-/// Name of the project's tables; every object that onemac makes in nftables is inside a table of this name.
+/// Name of an agent's tables, which hold every object that it makes in nftables. Further agents of a host add `-NAME`.
 pub const TABLE: &str = "onemac";
+
+/// Whether a table of this name belongs to any agent.
+pub fn is_agents_table(name: &str) -> bool {
+    name.split('-').next() == Some(TABLE)
+}
+
+/// Counter of a rule.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Counter {
+    pub packets: u64,
+    pub bytes: u64,
+}
+
+/// The counters of each chain, in the order of its rules.
+pub(crate) type Counters = BTreeMap<String, Vec<Counter>>;
 
 /// An Ethernet address, six bytes as on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

@@ -6,7 +6,7 @@
 //! Common parts of the methods: [`direct`](super::direct) sends frames on without translation, [`nat`](super::nat)
 //! translates.
 
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{net::IpAddr, time::Duration};
 
 use super::{
     Affinity, Persistence, Plan, Service, VIPS4, VIPS6, Wanted, drop, fields::*, goto, ports::verdicts, rule,
@@ -125,16 +125,6 @@ pub struct Sent {
     /// The bytes in them, without the frames' headers.
     pub bytes: Option<u64>,
 }
-
-/// Counter of a rule.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Counter {
-    pub packets: u64,
-    pub bytes: u64,
-}
-
-/// The counters of each chain, in the order of its rules.
-pub(crate) type Counters = BTreeMap<String, Vec<Counter>>;
 
 impl Wanted {
     /// Forwarding of a service, if it is forwarded.
