@@ -11,8 +11,8 @@ use onemac_core::node::Partition;
 use onemac_core::time::{Time, Timing};
 use serde::ser::{self, Serialize};
 
+use crate::config::Config;
 use crate::host::Host;
-use crate::world::Config;
 
 /// Whether a field is left out of every state's name: it is constant during a run, or other fields imply it.
 fn is_constant(of: &str, field: &str) -> bool {
@@ -111,9 +111,9 @@ impl Writer {
         // Only majorities depend on how long a peer has answered.
         let unused = name == "constant_since" && self.partition == Partition::Serve;
         // A report's `heard` was evaluated on arrival, and its stamp is written beside it.
-        let known = self.in_node && of == "Report" && (name == "heard" || name == "stamp");
+        let store = self.in_node && of == "Report" && (name == "heard" || name == "stamp");
         let spared = !self.complete && name == "soundness";
-        if is_constant(of, name) || unused || known || spared {
+        if is_constant(of, name) || unused || store || spared {
             return Ok(());
         }
         let (some, all) = self.far_away;

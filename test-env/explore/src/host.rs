@@ -1,5 +1,5 @@
 //! A host: an agent that comes and goes, and a kernel that stays. Its next step depends only on its own state and its input, so
-//! [`crate::known`] computes each step once.
+//! [`crate::store`] computes each step once.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,11 +12,8 @@ use onemac_core::time::Time;
 use onemac_core::view::{View, ViewId};
 use serde::Serialize;
 
+use crate::config::{Config, SERVICE, Violation};
 use crate::step::{Who, name, other};
-use crate::world::{Config, Violation};
-
-/// The only service.
-pub const SERVICE: &str = "dns";
 
 /// A request to the kernel.
 #[derive(Clone, Debug, Serialize)]
@@ -81,7 +78,7 @@ pub enum Happens {
     Crash(bool),
     /// An agent is started.
     Restart,
-    /// Reports are renumbered: see [`crate::known::Known::live`]. Half a heartbeat passes with that, or not.
+    /// Reports are renumbered: see [`crate::store::Store::live`]. Half a heartbeat passes with that, or not.
     Pass(u32, bool),
 }
 
@@ -221,7 +218,7 @@ impl Host {
         Ok(made)
     }
 
-    /// Renumbers reports; see [`crate::known::Known::live`].
+    /// Renumbers reports; see [`crate::store::Store::live`].
     pub fn renumber(&mut self, rename: Rename<'_>, view: &dyn Fn(ViewId) -> ViewId) {
         if let Some(node) = &mut self.node {
             Arc::make_mut(node).renumber(rename, view);

@@ -10,9 +10,10 @@
 //! `test-env/sim` samples thousands of random clusters; this search covers the smallest one completely.
 #![forbid(unsafe_code)]
 
+pub mod config;
 pub mod fingerprint;
 pub mod host;
-pub mod known;
 pub mod search;
 pub mod step;
+pub mod store;
 pub mod world;

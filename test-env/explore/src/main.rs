@@ -8,9 +8,9 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Parser, ValueEnum};
 use onemac_core::node::{Mutation, Partition, RULES};
 use onemac_core::time::Timing;
+use onemac_explore::config::Config;
 use onemac_explore::search::{Order, search, tell};
 use onemac_explore::step::Kind;
-use onemac_explore::world::Config;
 use onemac_testkit::progress;
 
 /// Goes every way that a hand-over between two hosts and its reversal can go, and says whether a promise was broken.
@@ -62,7 +62,7 @@ enum Policy {
 }
 
 /// The rules by the names that docs/protocol.md gives them. Without `incarnations` a host's next report may count as earlier than
-/// its last one, and states are told apart by the order of reports alone: see [`onemac_explore::known::Known::live`].
+/// its last one, and states are told apart by the order of reports alone: see [`onemac_explore::store::Store::live`].
 fn rules() -> impl TypedValueParser<Value = Mutation> {
     let rules = RULES.iter().filter(|(_, rule)| *rule != Mutation::NoIncarnations);
     PossibleValuesParser::new(rules.map(|(name, _)| *name)).try_map(|name| Mutation::without(&name))

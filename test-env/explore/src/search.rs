@@ -5,9 +5,10 @@ use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasherDefault;
 use std::time::{Duration, Instant};
 
-use crate::known::{Known, Quick};
+use crate::config::{Config, Violation};
 use crate::step::Step;
-use crate::world::{Config, Counts, Violation, World};
+use crate::store::{Quick, Store};
+use crate::world::{Counts, World};
 
 /// Result of a search.
 #[derive(Clone, Debug)]
@@ -41,8 +42,8 @@ pub fn search(config: &Config, order: Order, most: usize, mut progress: impl FnM
     let began = Instant::now();
     let mut outcome =
         Outcome { states: 0, transitions: 0, depth: 0, took: Duration::ZERO, ended: false, broken: None };
-    let mut known = Known::new(config.clone(), false);
-    let start = match World::settled(&mut known) {
+    let mut store = Store::new(config.clone(), false);
+    let start = match World::settled(&mut store) {
         Ok(start) => start,
         Err(violation) => {
             outcome.broken = Some((violation, Vec::new()));
@@ -50,7 +51,7 @@ pub fn search(config: &Config, order: Order, most: usize, mut progress: impl FnM
         }
     };
     let mut met = Met::default();
-    met.is_news(start.name(&known), start.counts);
+    met.is_news(start.name(&store), start.counts);
     // For each state: the state and the step that led to it.
     let mut from: Vec<(u32, Step)> = vec![(0, Step::Tick)];
     let mut open = VecDeque::from([(start, 0u32, 0u32)]);
@@ -60,17 +61,17 @@ pub fn search(config: &Config, order: Order, most: usize, mut progress: impl FnM
         Order::Deepest => open.pop_back(),
     } {
         outcome.depth = outcome.depth.max(depth);
-        known.forget(open.iter_mut().map(|(world, ..)| world).chain([&mut world]));
+        store.forget(open.iter_mut().map(|(world, ..)| world).chain([&mut world]).map(World::places));
         steps.clear();
-        world.steps(&known, &mut steps);
+        world.steps(&store, &mut steps);
         for &step in &steps {
             outcome.transitions += 1;
             let mut next = world;
-            if let Err(violation) = next.step(&mut known, step, &mut None) {
+            if let Err(violation) = next.step(&mut store, step, &mut None) {
                 outcome.broken = Some((violation, way(&from, number, step)));
                 break;
             }
-            if met.is_news(next.name(&known), next.counts) {
+            if met.is_news(next.name(&store), next.counts) {
                 from.push((number, step));
                 open.push_back((next, from.len() as u32 - 1, depth + 1));
                 if from.len().is_multiple_of(1_000_000) {
@@ -100,9 +101,9 @@ impl Met {
                 place.insert(counts);
                 true
             }
-            Entry::Occupied(mut known) => {
-                let stricter = known.get().stricter(counts);
-                stricter != known.insert(stricter)
+            Entry::Occupied(mut store) => {
+                let stricter = store.get().stricter(counts);
+                stricter != store.insert(stricter)
             }
         }
     }
@@ -122,12 +123,12 @@ fn way(from: &[(u32, Step)], mut number: u32, last: Step) -> Vec<Step> {
 /// Repeats a path, and describes each step.
 pub fn tell(config: &Config, way: &[Step]) -> Vec<String> {
     let (mut lines, mut ms) = (Vec::new(), 0.0);
-    let mut known = Known::new(config.clone(), true);
-    let Ok(mut world) = World::settled(&mut known) else { return lines };
+    let mut store = Store::new(config.clone(), true);
+    let Ok(mut world) = World::settled(&mut store) else { return lines };
     for &step in way {
         lines.push(format!("{ms:>8.0} ms  {step}"));
         ms += if step == Step::Tick { config.tick_ns() as f64 / 1e6 } else { 0.0 };
-        if let Err(violation) = world.step(&mut known, step, &mut Some(&mut lines)) {
+        if let Err(violation) = world.step(&mut store, step, &mut Some(&mut lines)) {
             lines.push(format!("BROKEN: {}: {}", violation.promise, violation.text));
         }
     }

@@ -1,17 +1,12 @@
 //! Two hosts and the links between them: the possible steps, their effects, and the promises.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
+use onemac_core::node::Partition;
 
-use onemac_core::node::{Mutation, Partition};
-use onemac_core::service::Service;
-use onemac_core::time::Timing;
-use onemac_core::view::{Cluster, DefinitionId};
-
+use crate::config::Violation;
 use crate::fingerprint;
-use crate::host::{Happens, Host, SERVICE};
-use crate::known::{Known, STALE};
+use crate::host::{Happens, Host};
 use crate::step::{Kind, Step, Who, name, other};
+use crate::store::{STALE, Store};
 
 /// Limit on reports on their way in one direction. A third one overtakes the oldest: a report replaces all earlier ones, and
 /// an overtaken one is no news when it comes, so it might as well be lost.
@@ -20,67 +15,12 @@ const ON_THE_WAY: usize = 2;
 /// Ticks after a cut of both directions in which two owners are excused: until a heartbeat is heard, and a kernel gives up.
 const APART_TICKS: u8 = 8;
 
-/// The choices of an exploration.
-#[derive(Clone, Debug)]
-pub struct Config {
-    /// The protocol's timing.
-    pub timing: Timing,
-    /// Behaviour of a part of the cluster that has lost the rest.
-    pub partition: Partition,
-    /// Rule of the protocol that is left out.
-    pub mutation: Option<Mutation>,
-    /// Limit on faults.
-    pub faults: u8,
-    /// Kinds of faults.
-    pub kinds: Vec<Kind>,
-    /// Whether each kind happens once at most.
-    pub once: bool,
-    /// Whether the operator gives admin commands.
-    pub commands: bool,
-    /// Longest delay of a report or of a kernel's change, in ticks.
-    pub slow: u64,
-}
-
-impl Config {
-    /// The length of a tick: half a heartbeat, in nanoseconds.
-    pub fn tick_ns(&self) -> u64 {
-        self.timing.heartbeat.as_nanos() as u64 / 2
-    }
-
-    /// Ticks after the last fault within which every slice has its owner again: four expiries and six heartbeats
-    /// (docs/protocol.md), and the ten seconds for which a host that was in trouble stays aside.
-    pub fn bound(&self) -> u8 {
-        let bound = self.timing.expiry() * 4 + self.timing.heartbeat * 6 + Duration::from_secs(10);
-        (bound.as_nanos() as u64).div_ceil(self.tick_ns()) as u8
-    }
-
-    /// Cluster definition that both hosts share.
-    pub fn cluster(&self) -> Cluster {
-        Cluster {
-            name: "explore".into(),
-            definition: DefinitionId([7; 16]),
-            slices: 1,
-            hosts: BTreeMap::from([("a".into(), 1), ("b".into(), 1)]),
-            services: vec![Service::shared(SERVICE)],
-        }
-    }
-}
-
 /// Frames that reach a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reach {
     All,
     NoReports,
     Nothing,
-}
-
-/// A promise that was broken.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Violation {
-    /// Name of the promise.
-    pub promise: &'static str,
-    /// Description of the violation.
-    pub text: String,
 }
 
 /// Counters for the promises, one for each; no step depends on them.
@@ -99,10 +39,10 @@ impl Counts {
     }
 }
 
-/// State of the whole world: hosts and reports by their places in [`Known`].
+/// State of the whole world: hosts and reports by their places in [`Store`].
 #[derive(Clone, Copy, Debug)]
 pub struct World {
-    pub(crate) hosts: [u32; 2],
+    hosts: [u32; 2],
     /// Reports on their way to each host, the oldest first, each with its age in ticks.
     to: [[Option<(u32, u8)>; ON_THE_WAY]; 2],
     late: [Option<u32>; 2],
@@ -118,50 +58,46 @@ pub struct World {
 
 impl World {
     /// Two hosts that have started together, and agree.
-    pub fn settled(known: &mut Known) -> Result<World, Violation> {
-        let hosts = [0, 1].map(|who| known.host(Host::new(who)));
+    pub fn settled(store: &mut Store) -> Result<World, Violation> {
+        let hosts = [0, 1].map(|who| store.host(Host::new(who)));
         let mut world = World {
             hosts,
             to: [[None; ON_THE_WAY]; 2],
             late: [None; 2],
             reach: [Reach::All; 2],
-            faults_left: known.config.faults,
+            faults_left: store.config.faults,
             gone: 0,
             commands: 0,
             counts: Counts { apart: 0, unsettled: 0 },
         };
         // No host serves at first; `carry_out` does not judge that gap.
         for who in [0, 1] {
-            world.carry_out(known, Step::Restart(who), &mut None)?;
+            world.carry_out(store, Step::Restart(who), &mut None)?;
         }
         // Long enough for all effects of the start to end.
-        for _ in 0..u16::from(known.config.bound()) * 3 {
-            while let Some(step) = world.usual_step(known) {
-                world.carry_out(known, step, &mut None)?;
+        for _ in 0..u16::from(store.config.bound()) * 3 {
+            while let Some(step) = world.usual_step(store) {
+                world.carry_out(store, step, &mut None)?;
             }
-            world.carry_out(known, Step::Tick, &mut None)?;
+            world.carry_out(store, Step::Tick, &mut None)?;
         }
-        match world.is_settled(known) {
+        match world.is_settled(store) {
             true => Ok(world),
             false => Err(violation("everything heals", "no agreement after a common start")),
         }
     }
 
-    /// All reports that are on their way.
-    pub(crate) fn reports(&mut self) -> impl Iterator<Item = &mut u32> {
-        self.to
-            .as_flattened_mut()
-            .iter_mut()
-            .flatten()
-            .map(|way| &mut way.0)
-            .chain(self.late.iter_mut().flatten())
+    /// Places of the hosts, and of all reports on their way.
+    pub(crate) fn places(&mut self) -> (&mut [u32; 2], impl Iterator<Item = &mut u32>) {
+        let ways = self.to.as_flattened_mut().iter_mut().flatten().map(|way| &mut way.0);
+        (&mut self.hosts, ways.chain(self.late.iter_mut().flatten()))
     }
 
     /// Names the state: equal names go on alike, [`Counts`] apart. With a billion states the odds are one in forty that two of
     /// them share a name.
-    pub fn name(&self, known: &Known) -> u64 {
+    pub fn name(&self, store: &Store) -> u64 {
         let [[a, b], [c, d]] = self.to.map(|ways| ways.map(|way| way.map(|(report, _)| report)));
-        let names = known.names(self.hosts, [a, b, c, d, self.late[0], self.late[1]]);
+        let names = store.names(self.hosts, [a, b, c, d, self.late[0], self.late[1]]);
         let ages = self.to.as_flattened().iter().map(|way| way.map_or(0, |(_, age)| age));
         let small = [self.reach[0] as u8, self.reach[1] as u8, self.faults_left, self.commands];
         let small = small.into_iter().chain([self.gone]).chain(ages);
@@ -173,11 +109,11 @@ impl World {
     }
 
     /// Collects the steps that are possible now.
-    pub fn steps(&self, known: &Known, steps: &mut Vec<Step>) {
+    pub fn steps(&self, store: &Store, steps: &mut Vec<Step>) {
         let mut tick = true;
         for who in [0, 1] {
             let i = usize::from(who);
-            let host = known.facts(self.hosts[i]);
+            let host = store.facts(self.hosts[i]);
             if let Some((_, overdue)) = host.asked {
                 steps.push(Step::Commit(who));
                 tick &= !overdue;
@@ -189,7 +125,7 @@ impl World {
                 }
                 for (n, &(_, age)) in self.to[i].iter().flatten().enumerate() {
                     steps.push(Step::Hear(who, n as u8));
-                    tick &= u64::from(age) < known.config.slow;
+                    tick &= u64::from(age) < store.config.slow;
                 }
                 if host.due {
                     steps.push(Step::Wake(who));
@@ -208,16 +144,16 @@ impl World {
                 _ => {}
             }
         }
-        if known.config.commands && self.commands < 2 && known.facts(self.hosts[0]).awake {
+        if store.config.commands && self.commands < 2 && store.facts(self.hosts[0]).awake {
             steps.push(if self.commands == 0 { Step::Drain } else { Step::Resume });
         }
         if self.faults_left > 0 {
             let from = steps.len();
-            self.faults(known, steps);
+            self.faults(store, steps);
             let mut n = 0;
             steps.retain(|step| {
                 n += 1;
-                n <= from || step.fault().is_some_and(|kind| self.may_happen(known, kind))
+                n <= from || step.fault().is_some_and(|kind| self.may_happen(store, kind))
             });
         }
         if tick {
@@ -225,14 +161,14 @@ impl World {
         }
     }
 
-    fn may_happen(&self, known: &Known, kind: Kind) -> bool {
-        self.faults_left > 0 && known.config.kinds.contains(&kind) && self.gone & 1 << kind as u8 == 0
+    fn may_happen(&self, store: &Store, kind: Kind) -> bool {
+        self.faults_left > 0 && store.config.kinds.contains(&kind) && self.gone & 1 << kind as u8 == 0
     }
 
-    fn faults(&self, known: &Known, steps: &mut Vec<Step>) {
+    fn faults(&self, store: &Store, steps: &mut Vec<Step>) {
         for who in [0, 1] {
             let i = usize::from(who);
-            let host = known.facts(self.hosts[i]);
+            let host = store.facts(self.hosts[i]);
             for n in 0..self.to[i].iter().flatten().count() as u8 {
                 steps.push(Step::Lose(who, n));
                 if self.late[i].is_none() {
@@ -255,9 +191,9 @@ impl World {
     }
 
     /// Next step that is neither a fault, nor a command, nor the passing of time.
-    fn usual_step(&self, known: &Known) -> Option<Step> {
+    fn usual_step(&self, store: &Store) -> Option<Step> {
         let mut steps = Vec::new();
-        self.steps(known, &mut steps);
+        self.steps(store, &mut steps);
         let usual =
             |s: &Step| matches!(s, Step::Hear(..) | Step::Wake(_) | Step::Commit(_) | Step::Answer(_));
         steps.into_iter().find(usual)
@@ -266,32 +202,32 @@ impl World {
     /// Takes one of [`World::steps`], and checks the promises. Events go to `story`, if there is one.
     pub fn step(
         &mut self,
-        known: &mut Known,
+        store: &mut Store,
         step: Step,
         story: &mut Option<&mut Vec<String>>,
     ) -> Result<(), Violation> {
         if let Some(kind) = step.fault() {
             self.faults_left -= 1;
-            self.gone |= u8::from(known.config.once) << kind as u8;
+            self.gone |= u8::from(store.config.once) << kind as u8;
         }
         let before = *self;
-        self.carry_out(known, step, story)?;
-        let alike = |i: usize| known.remember_alike(before.hosts[i], self.hosts[i]);
+        self.carry_out(store, step, story)?;
+        let alike = |i: usize| store.remember_alike(before.hosts[i], self.hosts[i]);
         let same = (self.to, self.late) == (before.to, before.late) && alike(0) && alike(1);
         if step != Step::Tick && !same {
-            self.renumber(known, false)?;
+            self.renumber(store, false)?;
         }
-        self.judge(known)
+        self.judge(store)
     }
 
     fn carry_out(
         &mut self,
-        known: &mut Known,
+        store: &mut Store,
         step: Step,
         story: &mut Option<&mut Vec<String>>,
     ) -> Result<(), Violation> {
         let (who, what) = match step {
-            Step::Tick => return self.pass(known),
+            Step::Tick => return self.pass(store),
             Step::Lose(to, n) => {
                 self.take(to, n);
                 return Ok(());
@@ -341,9 +277,9 @@ impl World {
             Step::Restart(who) => (who, Happens::Restart),
         };
         let to = usize::from(other(who));
-        let reaches = self.reach[to] == Reach::All && known.facts(self.hosts[to]).runs;
-        let undisturbed = self.faults_left == known.config.faults;
-        let turn = known.turn(self.hosts[usize::from(who)], what)?;
+        let reaches = self.reach[to] == Reach::All && store.facts(self.hosts[to]).runs;
+        let undisturbed = self.faults_left == store.config.faults;
+        let turn = store.turn(self.hosts[usize::from(who)], what)?;
         self.hosts[usize::from(who)] = turn.host;
         if let Some(story) = story {
             story.extend(turn.story.iter().map(|line| format!("{:>13}{} {line}", "", name(who))));
@@ -376,68 +312,68 @@ impl World {
     }
 
     /// Renumbers the reports, so that equal states have equal numbers.
-    fn renumber(&mut self, known: &mut Known, tick: bool) -> Result<(), Violation> {
+    fn renumber(&mut self, store: &mut Store, tick: bool) -> Result<(), Violation> {
         // Only an agent that has died can take an old report for news.
-        let may_die = self.may_happen(known, Kind::Crash);
+        let may_die = self.may_happen(store, Kind::Crash);
         for (late, &host) in self.late.iter_mut().zip(&self.hosts) {
-            *late = late.map(|late| match !may_die && known.facts(host).runs && known.is_stale(host, late) {
+            *late = late.map(|late| match !may_die && store.facts(host).runs && store.is_stale(host, late) {
                 true => STALE,
                 false => late,
             });
         }
         let ways = self.to.as_flattened().iter().flatten().map(|way| way.0);
-        let live = known.live(self.hosts, ways.chain(self.late.into_iter().flatten()));
-        self.reports().for_each(|report| *report = known.renamed(*report, live));
+        let live = store.live(self.hosts, ways.chain(self.late.into_iter().flatten()));
+        self.places().1.for_each(|report| *report = store.renamed(*report, live));
         for (_, age) in self.to.as_flattened_mut().iter_mut().flatten() {
-            *age = (*age + u8::from(tick)).min(known.config.slow as u8);
+            *age = (*age + u8::from(tick)).min(store.config.slow as u8);
         }
         for host in &mut self.hosts {
-            *host = known.turn(*host, Happens::Pass(live, tick))?.host;
+            *host = store.turn(*host, Happens::Pass(live, tick))?.host;
         }
         Ok(())
     }
 
     /// Half a heartbeat passes.
-    fn pass(&mut self, known: &mut Known) -> Result<(), Violation> {
-        self.renumber(known, true)?;
+    fn pass(&mut self, store: &mut Store) -> Result<(), Violation> {
+        self.renumber(store, true)?;
         self.counts.apart = match self.reach.iter().all(|&reach| reach != Reach::All) {
             true => APART_TICKS,
             false => self.counts.apart.saturating_sub(1),
         };
         let is_faulty = self.reach.iter().any(|&reach| reach != Reach::All)
-            || self.hosts.iter().any(|&host| !known.facts(host).awake);
+            || self.hosts.iter().any(|&host| !store.facts(host).awake);
         self.counts.unsettled =
-            if is_faulty || self.is_settled(known) { 0 } else { self.counts.unsettled + 1 };
+            if is_faulty || self.is_settled(store) { 0 } else { self.counts.unsettled + 1 };
         Ok(())
     }
 
     /// Whether both hosts agree and the slice has one owner.
-    fn is_settled(&self, known: &Known) -> bool {
-        let [a, b] = self.serves(known);
-        self.hosts.iter().all(|&host| known.facts(host).settled) && a != b
+    fn is_settled(&self, store: &Store) -> bool {
+        let [a, b] = self.serves(store);
+        self.hosts.iter().all(|&host| store.facts(host).settled) && a != b
     }
 
     /// Which hosts serve the slice: the kernel accepts it by itself, or accepts it from the other host, which relays it.
-    fn serves(&self, known: &Known) -> [bool; 2] {
-        let [a, b] = self.hosts.map(|host| known.facts(host));
+    fn serves(&self, store: &Store) -> [bool; 2] {
+        let [a, b] = self.hosts.map(|host| store.facts(host));
         [a.accepts || b.sends_on && a.takes, b.accepts || a.sends_on && b.takes]
     }
 
     /// Checks the promises that hold in every state.
-    fn judge(&self, known: &Known) -> Result<(), Violation> {
-        let [a, b] = self.serves(known);
-        let excused = self.counts.apart > 0 && known.config.partition == Partition::Serve;
+    fn judge(&self, store: &Store) -> Result<(), Violation> {
+        let [a, b] = self.serves(store);
+        let excused = self.counts.apart > 0 && store.config.partition == Partition::Serve;
         if a && b && !excused {
             return Err(violation("never two owners", "both serve the slice"));
         }
-        if self.faults_left == known.config.faults && !a && !b {
+        if self.faults_left == store.config.faults && !a && !b {
             return Err(violation("without a fault somebody serves", "nobody does"));
         }
-        if let Some(who) = [0, 1].into_iter().find(|&who| known.facts(self.hosts[usize::from(who)]).hides) {
+        if let Some(who) = [0, 1].into_iter().find(|&who| store.facts(self.hosts[usize::from(who)]).hides) {
             let text = format!("{} accepts what its agent does not know of", name(who));
             return Err(violation("words cover deeds", &text));
         }
-        if self.counts.unsettled > known.config.bound() {
+        if self.counts.unsettled > store.config.bound() {
             let text = format!("not settled {} ticks after the last fault or command", self.counts.unsettled);
             return Err(violation("everything heals", &text));
         }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use onemac_core::node::{Mutation, Partition};
 use onemac_core::time::Timing;
+use onemac_explore::config::Config;
 use onemac_explore::search::{Order, Outcome, search, tell};
 use onemac_explore::step::Kind;
-use onemac_explore::world::Config;
 
 /// Limit on states, which no search here reaches.
 const MOST: usize = 2_000_000;

@@ -10,10 +10,10 @@ use onemac_core::node::Node;
 use onemac_core::report::{HostState, Report, Stamp};
 use onemac_core::view::{Cluster, View, ViewId};
 
+use crate::config::{Config, SERVICE, Violation};
 use crate::fingerprint::Writer;
-use crate::host::{Happens, Host, SERVICE, Work};
+use crate::host::{Happens, Host, Work};
 use crate::step::{Who, name};
-use crate::world::{Config, Violation, World};
 
 /// Properties of a host that promises and next steps depend on.
 #[derive(Clone, Copy, Debug)]
@@ -118,7 +118,7 @@ type Turns = Vec<Result<Turn, Violation>>;
 type Places = Map<u128, u32>;
 
 /// See the module's description.
-pub struct Known {
+pub struct Store {
     /// The choices of the exploration.
     pub config: Config,
     writer: Writer,
@@ -136,10 +136,10 @@ pub struct Known {
     renamed: Map<(u32, u32), u32>,
 }
 
-impl Known {
+impl Store {
     /// Creates an empty store; `tells` asks for the log of the agents' decisions.
     pub fn new(config: Config, tells: bool) -> Self {
-        Known {
+        Store {
             writer: Writer::new(&config),
             cluster: config.cluster(),
             config,
@@ -155,16 +155,19 @@ impl Known {
         }
     }
 
-    /// Forgets all but these worlds, once the limit on hosts is reached.
-    pub fn forget<'w>(&mut self, worlds: impl Iterator<Item = &'w mut World>) {
+    /// Forgets all but these hosts and reports of worlds, once the limit on hosts is reached.
+    pub fn forget<'w>(
+        &mut self,
+        worlds: impl Iterator<Item = (&'w mut [u32; 2], impl Iterator<Item = &'w mut u32>)>,
+    ) {
         if self.hosts.1.len() < self.most {
             return;
         }
-        let before = std::mem::replace(self, Known::new(self.config.clone(), self.tells));
+        let before = std::mem::replace(self, Store::new(self.config.clone(), self.tells));
         self.views = before.views;
-        for world in worlds {
-            world.hosts = world.hosts.map(|host| self.host(before.hosts.1[host as usize].host.clone()));
-            for report in world.reports().filter(|report| **report != STALE) {
+        for (hosts, reports) in worlds {
+            *hosts = hosts.map(|host| self.host(before.hosts.1[host as usize].host.clone()));
+            for report in reports.filter(|report| **report != STALE) {
                 *report = self.report(Arc::clone(&before.reports.1[*report as usize].report));
             }
         }
