@@ -16,8 +16,6 @@ use onemac_core::report::SPEAKS;
 use onemac_core::sight::PerVersion;
 use serde::{Deserialize, Serialize};
 
-use crate::director::command::BackendCommand;
-
 pub use onemac_decisions::message::VERSION;
 
 /// Reason for which a service, or a real server of one, is unhealthy before its first results.
@@ -450,9 +448,18 @@ impl Traffic {
         *self == Traffic::default()
     }
 
+    /// Sum of both; a count that only one of them has is kept.
+    #[must_use]
+    pub fn plus(self, other: Traffic) -> Traffic {
+        self.zip(other, |a, b| a.into_iter().chain(b).reduce(u64::saturating_add))
+    }
+
     /// Combines each present value with the other's; one that is missing there counts as 0.
     pub fn with(self, other: Traffic, combine: impl Fn(u64, u64) -> u64) -> Traffic {
-        let one = |a: Option<u64>, b: Option<u64>| a.map(|a| combine(a, b.unwrap_or(0)));
+        self.zip(other, |a, b| a.map(|a| combine(a, b.unwrap_or(0))))
+    }
+
+    fn zip(self, other: Traffic, one: impl Fn(Option<u64>, Option<u64>) -> Option<u64>) -> Traffic {
         Traffic {
             connections: one(self.connections, other.connections),
             packets_in: one(self.packets_in, other.packets_in),
@@ -471,6 +478,18 @@ pub struct BackendRequest {
     /// Address, address with port, or `local`.
     pub server: String,
     pub command: BackendCommand,
+}
+
+/// Command of an operator for one server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum BackendCommand {
+    Weight(u16),
+    Drain,
+    Add(u16),
+    Remove,
+    /// Ends the changes of all servers of a service. The request names none.
+    Reset,
 }
 
 /// Puts a number of slices into words.

@@ -13,8 +13,8 @@ use onemac_rules::sysctl::{self, Sysctl};
 use onemac_rules::{Forwarding, HERE, Wanted, joined_group, ruleset, shared_device_mac};
 use serde::Serialize;
 
-use crate::director::plan::VirtualService;
-use crate::director::{engine, ipvs, ipvs_table, synchronisation, timeouts};
+use crate::director::virtual_services::{self, VirtualService};
+use crate::director::{engine, synchronisation, timeouts};
 use crate::kernel::{HERE_TABLE, PROGRAMS_TABLE, SHARED_DEVICE, host_prefix};
 use crate::setup;
 
@@ -149,7 +149,7 @@ pub fn plan(definition: &Definition, host: &Host, alive: Vec<String>, wanted: Wa
         hooks: hooks(&rules),
         nft: rules.to_nft(),
         forwarded_by: engine::told(definition),
-        ipvs: ipvs::defined(definition),
+        ipvs: virtual_services::defined(definition),
         synchronisation: definition
             .sync
             .iter()
@@ -234,7 +234,7 @@ impl Plan {
         }
         if !self.ipvs.is_empty() {
             text += "#\n# the kernel's IPVS:\n";
-            let commands = ipvs_table::commands(&self.ipvs);
+            let commands = virtual_services::commands(&self.ipvs);
             let all = commands.iter().chain(&self.synchronisation).chain(&self.timeouts);
             all.for_each(|command| text += &format!("#   {command}\n"));
         }

@@ -19,9 +19,9 @@ use crate::director::command::BackendCommand;
 use crate::director::engine;
 use crate::director::forwards::Hosts;
 use crate::director::ipvs::Table;
-use crate::director::news::{Instruction, News, Servers};
 use crate::director::saved::Saved;
 use crate::director::shares::{self, Others, Share};
+use crate::director::updates::{Instruction, Servers, Update};
 use crate::director::worker;
 use crate::events::Events;
 use crate::failure::{Failure, Result};
@@ -39,7 +39,7 @@ pub struct RealServers {
     table: Table,
     changes: Changes,
     /// Channels of the thread; none until the first definition with real servers.
-    worker: Option<(UnboundedSender<Instruction>, Receiver<News>)>,
+    worker: Option<(UnboundedSender<Instruction>, Receiver<Update>)>,
     /// Last reported servers, by service.
     told: BTreeMap<String, Servers>,
     /// Reason why this host cannot forward a service; `None` if it can.
@@ -130,7 +130,7 @@ impl RealServers {
     }
 
     /// Waits for the next report of the thread; for ever without real servers.
-    pub async fn news(&mut self) -> Option<News> {
+    pub async fn news(&mut self) -> Option<Update> {
         match &mut self.worker {
             Some((_, news)) => news.recv().await,
             None => std::future::pending().await,
@@ -138,11 +138,11 @@ impl RealServers {
     }
 
     /// Takes a report of the thread. Returns inputs for the core.
-    pub fn take(&mut self, news: Option<News>, events: &Events) -> Result<Vec<Input>> {
+    pub fn take(&mut self, news: Option<Update>, events: &Events) -> Result<Vec<Input>> {
         let news = news.ok_or_else(|| {
             Failure::failed("the thread that looks after real servers has ended unexpectedly")
         })?;
-        news.turns.into_iter().for_each(|turn| events.tell(turn.into_news()));
+        news.health_changes.into_iter().for_each(|change| events.tell(change.into_event()));
         self.told = news.servers;
         self.to_tell.extend(news.astray.into_iter().map(PeerMessage::Astray));
         if clock::now() >= self.shared + shares::INTERVAL {

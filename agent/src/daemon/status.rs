@@ -24,7 +24,7 @@ use super::real_servers::RealServers;
 use super::transports::Transports;
 use super::{event_log, protocol, secrets};
 use crate::director::engine;
-use crate::director::news::Servers;
+use crate::director::updates::Servers;
 use crate::gossip::auth::PeerSecrets;
 use crate::kernel::{conntrack, xdp};
 use crate::messages::{

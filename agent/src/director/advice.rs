@@ -24,9 +24,8 @@ fn of_service(definition: &Definition, service: &Service) -> Vec<String> {
     let vips = if service.vips.is_empty() { &definition.vips } else { &service.vips };
     for version in IpVersion::BOTH {
         let of_version = |vip: &&std::net::IpAddr| vip.is_ipv4() == (version == IpVersion::V4);
-        let sorry = backends.sorry.iter().map(|sorry| sorry.address);
-        let mut servers = backends.servers.iter().map(|server| server.address).chain(sorry);
-        let is_served = servers.any(|address| pool::serves(backends.method, address, version));
+        let is_served =
+            pool::addresses(backends).any(|address| pool::serves(backends.method, address, version));
         if let Some(vip) = vips.iter().find(of_version).filter(|_| !is_served) {
             let which = if version == IpVersion::V4 { "IPv4" } else { "IPv6" };
             notes.push(format!(
@@ -47,21 +46,14 @@ fn of_service(definition: &Definition, service: &Service) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn noted(services: &str) -> Vec<String> {
-        let text = format!(
-            "cluster: a\nsecret_file: s\nvips: [192.0.2.25, \"2001:db8::25\"]\n\
-             hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\nservices: [{services}]\n"
-        );
-        notes(&onemac_definition::parse("a", &text).unwrap())
-    }
+    use crate::director::example::definition;
 
     #[test]
     fn addresses_that_nobody_serves_are_told() {
         let web = |more: &str, servers: &str| {
-            noted(&format!(
-                "{{ name: web, ports: [80], {more} backends: {{ method: nat, servers: [{servers}] }} }}"
-            ))
+            notes(&definition(&format!(
+                "ports: [80], {more} backends: {{ method: nat, servers: [{servers}] }}"
+            )))
         };
         let v4 = "{ address: 10.0.0.1 }";
         assert!(web("", v4)[0].contains("clients of 2001:db8::25 get no answer"));
@@ -72,7 +64,7 @@ mod tests {
     #[test]
     fn a_check_that_does_nothing_is_told() {
         let backends = "backends: { method: nat, servers: [{ address: local }], check: { type: tcp } }";
-        let with = |check: &str| noted(&format!("{{ name: web, ports: [80], {check} {backends} }}"));
+        let with = |check: &str| notes(&definition(&format!("ports: [80], {check} {backends}")));
         assert_eq!(with(""), Vec::<String>::new());
         assert_eq!(with("check: { type: tcp },").len(), 1);
         assert_eq!(with("check: { type: exec, command: [/bin/true] },"), Vec::<String>::new());

@@ -9,10 +9,8 @@ use onemac_definition::{Backends, Check, Definition, Method, Protocol, ServerAdd
 use onemac_rules::MacAddr;
 
 use super::forwards::Hosts;
-use super::judge::check_of;
-use super::pool::Server;
-use super::probe::{self, Question, Way};
-use super::saved::Key;
+use super::handshake::{self, Question, Way};
+use super::pool::{Key, Server, check_of};
 
 /// Time from one test to the next, and minimum time to wait for answers.
 pub const INTERVAL: Duration = Duration::from_secs(1);
@@ -99,7 +97,7 @@ pub fn question(
             (at, Way::Routed(client(backends, address)))
         }
     };
-    Some(Question { key: (service.name.clone(), server.text()), server: address, at, way })
+    Some(Question { key: server.key(service), server: address, at, way })
 }
 
 /// Sends all questions, each by the device with that index; returns for each server whether it has answered. Blocks until then.
@@ -109,7 +107,7 @@ pub fn ask(
     patience: Duration,
 ) -> Vec<(Key, bool)> {
     let on = |(device, questions): (u32, Vec<Question>)| {
-        match probe::ask(device, gateway, &questions, patience.clamp(PATIENCE, PATIENCE_MAX)) {
+        match handshake::ask(device, gateway, &questions, patience.clamp(PATIENCE, PATIENCE_MAX)) {
             Ok(answered) => {
                 questions.into_iter().map(|q| (q.key.clone(), answered.contains(&q.key))).collect()
             }
@@ -129,19 +127,14 @@ pub fn ask(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::director::pool;
+    use crate::director::{example, pool};
 
     fn asked(backends: &str) -> Vec<(String, String)> {
         asked_of("[80]", backends)
     }
 
     fn asked_of(ports: &str, backends: &str) -> Vec<(String, String)> {
-        let text = format!(
-            "cluster: a\nsecret_file: s\nvips: [192.0.2.25, \"2001:db8::25\"]\n\
-             hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\n\
-             services:\n- {{ name: web, ports: {ports}, backends: {{ {backends} }} }}\n"
-        );
-        let definition = onemac_definition::parse("a", &text).unwrap();
+        let definition = example::definition(&format!("ports: {ports}, backends: {{ {backends} }}"));
         let service = &definition.services[0];
         let servers = pool::defined(service.backends.as_ref().unwrap());
         let mac = MacAddr([2, 0, 0, 0, 0, 1]);

@@ -33,7 +33,7 @@ pub struct Astray {
 
 /// Number of reports of each connection, and time of the last.
 #[derive(Debug, Default)]
-pub struct Told(BTreeMap<(String, KeptConnection), (u8, Time)>);
+pub struct Reported(BTreeMap<(String, KeptConnection), (u8, Time)>);
 
 /// The servers of new clients, by service.
 pub struct Slots<'a> {
@@ -77,7 +77,7 @@ pub fn as_connection(kept: &KeptClient) -> KeptConnection {
     KeptConnection { client: (kept.client, 0), at: (none, 0), server: kept.server }
 }
 
-impl Told {
+impl Reported {
     /// Reports that are due now, of all connections that the slots lead to another server.
     pub fn messages(&mut self, now: Time, all: Vec<(String, KeptConnection)>) -> Vec<Astray> {
         let before = std::mem::take(&mut self.0);
@@ -114,6 +114,7 @@ impl Astray {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::director::example::forwarding;
     use crate::director::forwards::{self, Hosts, Neighbours};
 
     fn connection(port: u16, server: u32) -> KeptConnection {
@@ -123,11 +124,7 @@ mod tests {
     /// The other directors find the rest by the slots, which are the same there.
     #[test]
     fn only_what_the_slots_do_not_find_is_astray() {
-        let text = "cluster: a\nsecret_file: s\nvips: [192.0.2.25]\n\
-                    hosts: [{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }]\n\
-                    services: [{ name: web, ports: [80], backends: { method: nat, servers: [{ address: 10.0.0.1 }, \
-                    { address: 10.0.0.2 }] } }]\n";
-        let definition = onemac_definition::parse("a", text).unwrap();
+        let definition = forwarding("method: nat, servers: [{ address: 10.0.0.1 }, { address: 10.0.0.2 }]");
         let hosts = Hosts::new(&definition, &definition.hosts[0]);
         let forwards = forwards::initial(&definition, &hosts, &Neighbours::new());
         let slots = Slots { seed: 7, forwards: &forwards, changed: &BTreeSet::new() };
@@ -139,7 +136,7 @@ mod tests {
 
     #[test]
     fn each_is_told_twice_at_once_and_then_now_and_then() {
-        let (mut told, start) = (Told::default(), Time::default() + Duration::from_secs(100));
+        let (mut told, start) = (Reported::default(), Time::default() + Duration::from_secs(100));
         let mut at = |seconds, ports: &[u16]| -> usize {
             let all = ports.iter().map(|port| ("web".to_owned(), connection(*port, 1))).collect();
             let messages = told.messages(start + Duration::from_secs(seconds), all);
@@ -153,7 +150,7 @@ mod tests {
     fn clients_and_connections_arrive_as_such() {
         let client = KeptClient { client: [198, 51, 100, 7].into(), server: 5, left: Duration::from_secs(9) };
         let all = [connection(4000, 1), as_connection(&client)].map(|kept| ("web".to_owned(), kept));
-        let messages = Told::default().messages(Time::default() + AGAIN, all.into());
+        let messages = Reported::default().messages(Time::default() + AGAIN, all.into());
         let (connections, clients) = messages[0].kept(Some(Duration::from_secs(9)));
         assert_eq!((connections, clients), (vec![connection(4000, 1)], vec![client]));
         assert!(messages[0].kept(None).1.is_empty());

@@ -7,8 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use onemac_definition::{ServerAddress, Service};
 use serde::{Deserialize, Serialize};
 
-use super::pool::{self, Server};
-use super::saved::Key;
+use super::pool::{self, Key, Server};
 use crate::failure::{Failure, Result};
 
 /// Maximum number of changes that are kept, so that they fit into a datagram: the definition is the place for many.
@@ -16,16 +15,16 @@ const MAX: usize = 256;
 
 /// All changes, by service and server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Vec<((String, String), Entry)>", into = "Vec<((String, String), Entry)>")]
-pub struct Changes(BTreeMap<(String, String), Entry>);
+#[serde(from = "Vec<(Key, Entry)>", into = "Vec<(Key, Entry)>")]
+pub struct Changes(BTreeMap<Key, Entry>);
 
-impl From<Vec<((String, String), Entry)>> for Changes {
-    fn from(entries: Vec<((String, String), Entry)>) -> Self {
+impl From<Vec<(Key, Entry)>> for Changes {
+    fn from(entries: Vec<(Key, Entry)>) -> Self {
         Changes(entries.into_iter().collect())
     }
 }
 
-impl From<Changes> for Vec<((String, String), Entry)> {
+impl From<Changes> for Vec<(Key, Entry)> {
     fn from(changes: Changes) -> Self {
         changes.0.into_iter().collect()
     }
@@ -240,18 +239,31 @@ pub fn parse(server: &str) -> Option<(ServerAddress, Option<u16>)> {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::super::command::BackendCommand;
-    use super::super::news::Servers;
     use super::*;
+    use crate::director::{example, updates::Servers};
+    use crate::messages::BackendCommand;
+
+    impl Changes {
+        /// Carries out a command while no server is known to be unhealthy.
+        pub fn typed(
+            &mut self,
+            me: &str,
+            of: &Service,
+            server: &str,
+            what: BackendCommand,
+        ) -> Result<String> {
+            self.carry_out(me, of, &Servers::default(), server, what)
+        }
+    }
+
+    fn with_servers(servers: &str) -> Service {
+        example::web(&format!("method: nat, servers: [{servers}]"))
+    }
 
     pub fn service(weight: u16) -> Service {
-        let text = format!(
-            "cluster: a\nsecret_file: s\nvips: [192.0.2.25]\n\
-             hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\n\
-             services:\n- name: web\n  ports: [80]\n  backends:\n    method: nat\n    servers:\n\
-             \x20     - {{ address: 10.0.0.1, port: 8080, weight: {weight} }}\n      - {{ address: 10.0.0.2 }}\n"
-        );
-        onemac_definition::parse("a", &text).unwrap().services.remove(0)
+        with_servers(&format!(
+            "{{ address: 10.0.0.1, port: 8080, weight: {weight} }}, {{ address: 10.0.0.2 }}"
+        ))
     }
 
     pub fn weights(changes: &Changes, service: &Service) -> Vec<(String, u16)> {
@@ -263,26 +275,17 @@ pub(super) mod tests {
     fn changes_meet_on_all_hosts_in_any_order() {
         let web = service(5);
         let (mut a, mut b) = (Changes::default(), Changes::default());
-        a.carry_out("a", &web, &Servers::default(), "10.0.0.1:8080", BackendCommand::Weight(7)).unwrap();
-        b.carry_out("b", &web, &Servers::default(), "10.0.0.1:8080", BackendCommand::Drain).unwrap();
-        b.carry_out("b", &web, &Servers::default(), "10.0.0.3", BackendCommand::Add(2)).unwrap();
+        a.typed("a", &web, "10.0.0.1:8080", BackendCommand::Weight(7)).unwrap();
+        b.typed("b", &web, "10.0.0.1:8080", BackendCommand::Drain).unwrap();
+        b.typed("b", &web, "10.0.0.3", BackendCommand::Add(2)).unwrap();
         assert!(a.merge(b.clone()) | b.merge(a.clone()));
         assert!(!a.merge(b.clone()) && !b.merge(a.clone()));
         assert_eq!(a, b);
         let wanted = [("10.0.0.1:8080", 0), ("10.0.0.2", 1), ("10.0.0.3", 2)];
         assert_eq!(weights(&a, &web), wanted.map(|(name, weight)| (name.to_owned(), weight)));
-        b.carry_out("b", &web, &Servers::default(), "10.0.0.3", BackendCommand::Remove).unwrap();
+        b.typed("b", &web, "10.0.0.3", BackendCommand::Remove).unwrap();
         assert!(a.merge(b) && weights(&a, &web).len() == 2);
         assert_eq!(a.servers(&web).len(), 3, "its connections stay");
-    }
-
-    fn with_servers(servers: &str) -> Service {
-        let text = format!(
-            "cluster: a\nsecret_file: s\nvips: [192.0.2.25]\n\
-             hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\n\
-             services: [{{ name: web, ports: [80], backends: {{ method: nat, servers: [{servers}] }} }}]\n"
-        );
-        onemac_definition::parse("a", &text).unwrap().services.remove(0)
     }
 
     /// A server that the definition had, and does not have any more, gets no clients.
@@ -291,10 +294,8 @@ pub(super) mod tests {
         let without = with_servers("{ address: 10.0.0.1 }");
         let with = with_servers("{ address: 10.0.0.1 }, { address: 10.0.0.3, weight: 2 }");
         let mut changes = Changes::default();
-        let add = |changes: &mut Changes| {
-            let told = Servers::default();
-            changes.carry_out("a", &without, &told, "10.0.0.3", BackendCommand::Add(5)).unwrap()
-        };
+        let add =
+            |changes: &mut Changes| changes.typed("a", &without, "10.0.0.3", BackendCommand::Add(5)).unwrap();
         add(&mut changes);
         // A definition that says nothing about it leaves it.
         assert!(!changes.end_contradicted("a", std::slice::from_ref(&without)));
@@ -316,8 +317,7 @@ pub(super) mod tests {
     #[test]
     fn a_drain_does_not_come_back_with_the_former_weight() {
         let mut changes = Changes::default();
-        let told = Servers::default();
-        changes.carry_out("a", &service(5), &told, "10.0.0.1:8080", BackendCommand::Drain).unwrap();
+        changes.typed("a", &service(5), "10.0.0.1:8080", BackendCommand::Drain).unwrap();
         assert!(!changes.end_contradicted("a", &[service(5)]), "nothing has changed");
         assert!(changes.end_contradicted("a", &[service(6)]));
         assert!(changes.end_contradicted("a", &[service(5)]));
@@ -327,11 +327,10 @@ pub(super) mod tests {
 
     #[test]
     fn a_reset_ends_every_change() {
-        let (web, told) = (service(5), Servers::default());
-        let mut changes = Changes::default();
-        changes.carry_out("a", &web, &told, "10.0.0.3", BackendCommand::Add(2)).unwrap();
-        changes.carry_out("a", &web, &told, "10.0.0.1:8080", BackendCommand::Weight(7)).unwrap();
-        changes.carry_out("a", &web, &told, "10.0.0.2", BackendCommand::Remove).unwrap();
+        let (web, mut changes) = (service(5), Changes::default());
+        changes.typed("a", &web, "10.0.0.3", BackendCommand::Add(2)).unwrap();
+        changes.typed("a", &web, "10.0.0.1:8080", BackendCommand::Weight(7)).unwrap();
+        changes.typed("a", &web, "10.0.0.2", BackendCommand::Remove).unwrap();
         assert_eq!(
             changes.deviations(&web),
             [
@@ -340,7 +339,7 @@ pub(super) mod tests {
                 "10.0.0.3 is not in the definition: it was added with the weight 2 (by a command on a)",
             ]
         );
-        changes.carry_out("b", &web, &told, "", BackendCommand::Reset).unwrap();
+        changes.typed("b", &web, "", BackendCommand::Reset).unwrap();
         assert_eq!(changes.deviations(&web), Vec::<String>::new());
         assert_eq!(weights(&changes, &web), weights(&Changes::default(), &web));
     }
@@ -348,9 +347,7 @@ pub(super) mod tests {
     #[test]
     fn a_new_weight_in_the_definition_undoes_the_change() {
         let mut changes = Changes::default();
-        changes
-            .carry_out("a", &service(5), &Servers::default(), "10.0.0.1:8080", BackendCommand::Weight(7))
-            .unwrap();
+        changes.typed("a", &service(5), "10.0.0.1:8080", BackendCommand::Weight(7)).unwrap();
         assert_eq!(weights(&changes, &service(5))[0].1, 7);
         assert_eq!(weights(&changes, &service(6))[0].1, 6);
     }

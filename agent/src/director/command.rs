@@ -2,24 +2,12 @@
 
 use onemac_core::sight::IpVersion;
 use onemac_definition::{Backends, Method, Quorum, ServerAddress, Service};
-use serde::{Deserialize, Serialize};
 
 use super::changes::{Change, Changes, parse};
-use super::news::Servers;
 use super::pool::{self, Server};
+use super::updates::Servers;
 use crate::failure::{Failure, Result};
-
-/// Command of an operator for one server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum BackendCommand {
-    Weight(u16),
-    Drain,
-    Add(u16),
-    Remove,
-    /// Ends the changes of all servers of a service. The request names none.
-    Reset,
-}
+pub use crate::messages::BackendCommand;
 
 impl Changes {
     /// Carries out an operator's command on this host; returns in words what was done, or why not. `told` has the
@@ -160,17 +148,12 @@ fn may_be_added(
             backends.method
         ));
     }
-    let families = backends.servers.iter().filter_map(|server| match server.address {
-        ServerAddress::Ip(ip) => Some(ip.is_ipv4()),
-        ServerAddress::Local => None,
-    });
-    match address {
-        ServerAddress::Ip(ip) if ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() => {
+    let defined = || backends.servers.iter().filter_map(|server| pool::ip(server.address));
+    match pool::ip(address) {
+        Some(ip) if ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() => {
             Err(format!("{ip} is no address of a server; for the directors themselves write `local`"))
         }
-        ServerAddress::Ip(ip)
-            if families.clone().count() > 0 && !families.clone().any(|v4| v4 == ip.is_ipv4()) =>
-        {
+        Some(ip) if defined().count() > 0 && defined().all(|other| other.is_ipv4() != ip.is_ipv4()) => {
             Err(format!("{ip} is of another IP version than all servers of the definition"))
         }
         _ => Ok(()),
@@ -186,12 +169,10 @@ mod tests {
     #[test]
     fn a_server_goes_by_the_name_that_the_list_has() {
         let (web, mut changes) = (service(5), Changes::default());
-        changes.carry_out("a", &web, &Servers::default(), "10.0.0.2:80", BackendCommand::Weight(7)).unwrap();
+        changes.typed("a", &web, "10.0.0.2:80", BackendCommand::Weight(7)).unwrap();
         assert_eq!(weights(&changes, &web)[1], ("10.0.0.2".to_owned(), 7));
         assert!(
-            changes
-                .carry_out("a", &web, &Servers::default(), "10.0.0.1:80", BackendCommand::Weight(7))
-                .is_err(),
+            changes.typed("a", &web, "10.0.0.1:80", BackendCommand::Weight(7)).is_err(),
             "it has the port 8080"
         );
     }
@@ -206,14 +187,11 @@ mod tests {
             Some(onemac_definition::Sorry { address: ServerAddress::Local, port: None }),
         );
         for command in [BackendCommand::Drain, BackendCommand::Weight(0), BackendCommand::Remove] {
-            let why = changes
-                .carry_out("a", &web, &Servers::default(), "10.0.0.2", command)
-                .unwrap_err()
-                .to_string();
+            let why = changes.typed("a", &web, "10.0.0.2", command).unwrap_err().to_string();
             assert!(why.contains("quorum: 2") && why.contains("1 would be left"), "{why}");
         }
-        changes.carry_out("a", &web, &Servers::default(), "10.0.0.3", BackendCommand::Add(1)).unwrap();
-        changes.carry_out("a", &web, &Servers::default(), "10.0.0.2", BackendCommand::Drain).unwrap();
+        changes.typed("a", &web, "10.0.0.3", BackendCommand::Add(1)).unwrap();
+        changes.typed("a", &web, "10.0.0.2", BackendCommand::Drain).unwrap();
     }
 
     /// An unhealthy server takes no clients; one that has not been tried yet may.
@@ -241,7 +219,7 @@ mod tests {
     #[test]
     fn what_would_serve_nobody_or_means_nothing_is_refused() {
         let (web, mut changes) = (service(5), Changes::default());
-        changes.carry_out("a", &web, &Servers::default(), "10.0.0.2", BackendCommand::Drain).unwrap();
+        changes.typed("a", &web, "10.0.0.2", BackendCommand::Drain).unwrap();
         // The state forbids it: 1. It could never be right: 2.
         for (server, command, code) in [
             ("10.0.0.2:80", BackendCommand::Add(1), 2),
@@ -254,9 +232,7 @@ mod tests {
             ("example.org", BackendCommand::Weight(1), 2),
         ] {
             let before = changes.clone();
-            let refused = changes
-                .carry_out("a", &web, &Servers::default(), server, command)
-                .map_err(|failure| failure.code());
+            let refused = changes.typed("a", &web, server, command).map_err(|failure| failure.code());
             assert_eq!(refused.err(), Some(code), "{server} {command:?}");
             assert_eq!(changes, before);
         }

@@ -9,10 +9,9 @@ use onemac_rules::netlink::{Connection, Error, Lost, Netfilter};
 use onemac_rules::{Forward, KeptConnection, Protocol};
 
 use super::astray::{Slots, as_connection};
+use super::forwards;
 use super::ipvs::Carried;
-use super::pool::Server;
-use super::saved::Key;
-use super::{forwards, meters};
+use super::pool::{self, Key, Server};
 use crate::messages::Traffic;
 
 /// Connections and traffic, by server.
@@ -63,7 +62,7 @@ pub fn count(
         services.iter().filter(has)
     };
     for (service, servers) in with(Method::Direct).chain(with(Method::Nat)) {
-        connections.extend(servers.iter().map(|server| ((service.name.clone(), server.text()), 0)));
+        connections.extend(servers.iter().map(|server| (server.key(service), 0)));
     }
     let mut add = |method, kept: KeptConnection, lives: bool, is: &dyn Fn(&Server) -> bool| {
         let port = kept.at.1;
@@ -73,7 +72,7 @@ pub fn count(
         let found = found.or_else(|| with(method).find(|(service, _)| service.ports.is_empty()));
         let Some((service, servers)) = found else { return };
         if let Some(server) = servers.iter().find(|server| is(server)) {
-            *connections.entry((service.name.clone(), server.text())).or_default() += u32::from(lives);
+            *connections.entry(server.key(service)).or_default() += u32::from(lives);
             let kept = KeptConnection { server: forwards::number(server.address, server.port), ..kept };
             // Only these connections can go on by way of another director.
             let finds_back = method == Method::Direct
@@ -105,10 +104,7 @@ pub fn count(
                 server: 0,
             };
             add(Method::Nat, kept, true, &|server| {
-                let at = match server.address {
-                    ServerAddress::Local => connection.vip,
-                    ServerAddress::Ip(ip) => ip,
-                };
+                let at = pool::ip(server.address).unwrap_or(connection.vip);
                 at == address && server.port.unwrap_or(connection.port) == port
             });
         }
@@ -137,7 +133,7 @@ pub fn add_carried(to: &mut Counted, services: &[(Service, Vec<Server>)], carrie
             let key = (one.service.clone(), server.text());
             *counted.living.entry(key.clone()).or_default() += one.connections;
             let traffic = counted.traffic.entry(key).or_default();
-            *traffic = meters::sum_of(*traffic, one.traffic);
+            *traffic = traffic.plus(one.traffic);
         }
     }
     to.living.extend(counted.living);
@@ -155,18 +151,14 @@ pub fn leave_ill_servers(
     let mut lost = Vec::new();
     for (service, servers) in services {
         let nat = service.backends.as_ref().is_some_and(|backends| backends.method == Method::Nat);
-        let is_ill =
-            |server: &&Server| server.removed || ill.contains(&(service.name.clone(), server.text()));
+        let is_ill = |server: &&Server| server.removed || ill.contains(&server.key(service));
         // If all are unhealthy, they go on as if they were healthy.
         if !nat || servers.iter().all(|server| is_ill(&server)) {
             continue;
         }
-        lost.extend(servers.iter().filter(is_ill).filter_map(|server| match server.address {
-            ServerAddress::Ip(address) => {
-                let all = gone.contains(&(service.name.clone(), server.text()));
-                Some(Lost { address, port: server.port, all })
-            }
-            ServerAddress::Local => None,
+        lost.extend(servers.iter().filter(is_ill).filter_map(|server| {
+            let all = gone.contains(&server.key(service));
+            Some(Lost { address: pool::ip(server.address)?, port: server.port, all })
         }));
     }
     if !lost.is_empty() {

@@ -47,10 +47,7 @@ pub fn among_servers(definition: &Definition) -> bool {
     let is_host = |address| matches!(address, ServerAddress::Ip(ip) if definition.is_host(ip));
     let backends = definition.services.iter().filter_map(|service| service.backends.as_ref());
     let mut direct = backends.filter(|b| b.method == Method::Direct && b.forwarded_by() == Engine::Nft);
-    direct.any(|backends| {
-        let sorry = backends.sorry.map(|sorry| sorry.address);
-        backends.servers.iter().map(|server| server.address).chain(sorry).any(is_host)
-    })
+    direct.any(|backends| pool::addresses(backends).any(is_host))
 }
 
 /// Number of TCP connections of an IP version that are remembered on a machine with this memory. Each takes some 100
@@ -205,21 +202,17 @@ fn name(target: &Target) -> String {
 
 /// Number by which connections remember a server: the same after a restart, 1 to 2^31 - 1.
 pub fn number(address: ServerAddress, port: Option<u16>) -> u32 {
-    let digest = blake3::hash(super::pool::print(address, port).as_bytes());
+    let digest = blake3::hash(pool::print(address, port).as_bytes());
     digest.as_bytes().first_chunk().map_or(1, |bytes| u32::from_le_bytes(*bytes) >> 1).max(1)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::director::example;
 
     fn forward_of(backends: &str, known: &[&str]) -> Forward {
-        let text = format!(
-            "cluster: a\nsecret_file: s\nvips: [192.0.2.25, \"2001:db8::25\"]\n\
-             hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\n\
-             services:\n- {{ name: web, ports: [80], backends: {{ engine: nft, {backends} }} }}\n"
-        );
-        let definition = onemac_definition::parse("a", &text).unwrap();
+        let definition = example::forwarding(&format!("engine: nft, {backends}"));
         let neighbours = known.iter().map(|a| (a.parse().unwrap(), MacAddr([2, 0, 0, 0, 0, 1]))).collect();
         initial(&definition, &Hosts::new(&definition, &definition.hosts[0]), &neighbours).remove(0)
     }
@@ -266,13 +259,7 @@ mod tests {
     fn a_server_that_fails_moves_no_client_of_the_others() {
         let servers =
             "{ address: 10.0.0.1 }, { address: 10.0.0.2, weight: 3 }, { address: 10.0.0.3, weight: 2 }";
-        let text = format!(
-            "cluster: a\nsecret_file: s\nvips: [192.0.2.25]\n\
-             hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\n\
-             services: [{{ name: web, ports: [80], backends: {{ method: nat, servers: [{servers}] }} }}]\n"
-        );
-        let definition = onemac_definition::parse("a", &text).unwrap();
-        let service = &definition.services[0];
+        let service = &example::web(&format!("method: nat, servers: [{servers}]"));
         let backends = service.backends.as_ref().unwrap();
         let slots = |ill: Option<usize>| {
             let mut servers = pool::defined(backends);
@@ -294,25 +281,14 @@ mod tests {
     #[test]
     fn a_host_among_the_servers_is_itself_here_and_a_director_elsewhere() {
         let servers = "method: direct, servers: [{ address: 192.0.2.11 }, { address: 192.0.2.12 }, { address: 192.0.2.21 }]";
-        let places = |host: usize| {
-            let text = format!(
-                "cluster: a\nsecret_file: s\nvips: [192.0.2.25]\nhosts:\n- {{ name: a, gossip: \"192.0.2.11:7946\", interface: \
-                 eth0 }}\n- {{ name: b, gossip: \"192.0.2.12:7946\", interface: eth0 }}\n\
-                 services:\n- {{ name: web, ports: [80], backends: {{ engine: nft, {servers} }} }}\n"
-            );
-            let definition = onemac_definition::parse("a", &text).unwrap();
-            assert!(among_servers(&definition) && definition.not_yet().is_empty());
-            let mac = MacAddr([2, 0, 0, 0, 0, 1]);
-            let known = ["192.0.2.11", "192.0.2.12", "192.0.2.21"].map(|a| (a.parse().unwrap(), mac)).into();
-            let hosts = Hosts::new(&definition, &definition.hosts[host]);
-            initial(&definition, &hosts, &known)
-                .remove(0)
-                .servers
-                .into_iter()
-                .map(|s| s.at)
-                .collect::<Vec<_>>()
-        };
+        let definition = example::forwarding(servers);
+        assert!(among_servers(&definition) && definition.not_yet().is_empty());
         let mac = MacAddr([2, 0, 0, 0, 0, 1]);
+        let known = ["192.0.2.11", "192.0.2.12", "192.0.2.21"].map(|a| (a.parse().unwrap(), mac)).into();
+        let places = |host: usize| -> Vec<_> {
+            let hosts = Hosts::new(&definition, &definition.hosts[host]);
+            initial(&definition, &hosts, &known)[0].servers.iter().map(|s| s.at).collect()
+        };
         assert_eq!(places(0), [ServerPlace::Here, ServerPlace::Director(mac), ServerPlace::Mac(mac)]);
         assert_eq!(places(1), [ServerPlace::Director(mac), ServerPlace::Here, ServerPlace::Mac(mac)]);
     }

@@ -1,4 +1,4 @@
-//! The engine ipvs: keeps the kernel's table of virtual services as the plan has it.
+//! The engine ipvs: keeps the kernel's table of virtual services as it is wanted.
 //!
 //! IPVS entries bear no names, so the engine remembers in the run directory which ones it made: before it makes them,
 //! so that `onemac clean` finds the entries of a killed agent. Another program's entry is never touched.
@@ -8,16 +8,15 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use onemac_definition::{ConnectionSync, Definition, Engine as Which, IpvsTimeouts, Scheduler};
+use onemac_definition::{ConnectionSync, Definition, IpvsTimeouts};
 use onemac_ipvs::table::{self, Destination, Method, Service, Usage};
 use onemac_ipvs::{Change, Foreign, Ipvs, difference};
 use onemac_rules::sysctl::{Sysctl, forwarding};
 
-use super::ipvs_table::{key, service, transport};
-use super::plan::{self, Forwarding, VirtualService};
+use super::neighbours;
 use super::synchronisation::Synchronisation;
 use super::timeouts::Kept;
-use super::{neighbours, pool};
+use super::virtual_services::VirtualService;
 use crate::failure::{Failure, Result};
 use crate::kernel::sysctl;
 use crate::messages::Traffic;
@@ -87,7 +86,8 @@ impl Table {
 
     /// Sets the timeouts of idle connections. Services do not depend on them, so errors are only reported.
     fn time_out(&self, engine: &mut Engine, wanted: &Wanted) {
-        match engine.timeouts.follow(&mut engine.ipvs, wanted.general.timeouts.as_ref(), engine.shared) {
+        let Engine { ipvs, made, shared } = engine;
+        match made.timeouts.follow(ipvs, wanted.general.timeouts.as_ref(), *shared) {
             Ok(done) => {
                 done.iter().for_each(|what| tracing::info!("IPVS: {what}"));
                 self.warnings.clear("ipvs-timeouts");
@@ -103,8 +103,7 @@ impl Table {
     /// Synchronises connections with other directors. Services do not depend on it, so errors are reported, and it is
     /// tried again.
     fn synchronise(&self, engine: &mut Engine, wanted: &Wanted) {
-        let Engine { ipvs, synchronisation, .. } = engine;
-        match synchronisation.follow(ipvs, wanted.general.sync.as_ref()) {
+        match engine.made.synchronisation.follow(&mut engine.ipvs, wanted.general.sync.as_ref()) {
             Ok(done) => {
                 done.iter().for_each(|what| tracing::info!("IPVS: {what}"));
                 if let Some(ConnectionSync { interface, .. }) =
@@ -135,7 +134,7 @@ impl Table {
                 KEY,
                 "this host remembers nearly as many connections to real servers as it has room for: those beyond that break when \
                  servers or weights change",
-                "add a director, or give this machine more memory: the room grows with it when the agent starts after a boot",
+                "add a director, or give this machine more made: the room grows with it when the agent starts after a boot",
             ),
             0..CALM_PERCENT => drop(self.warnings.clear(KEY)),
             _ => {}
@@ -148,7 +147,7 @@ impl Table {
         let table = engine.ipvs.table().map_err(Failure::failed)?;
         let mut all = Vec::new();
         for wanted in of {
-            let Some(present) = table.iter().find(|present| present.service.key == key(&wanted.key)) else {
+            let Some(present) = table.iter().find(|present| present.service.key == wanted.entry.key) else {
                 continue;
             };
             let servers = present.service.destinations.iter().zip(&present.usage);
@@ -227,43 +226,17 @@ impl From<&Definition> for General {
 impl Wanted {
     /// Finds the devices that the services need.
     pub async fn new(services: Vec<VirtualService>, general: General) -> Result<Self> {
-        let translated = services.iter().flat_map(|service| &service.destinations);
-        let translated = translated.filter(|server| server.method == Forwarding::Masquerade);
+        let translated = services.iter().flat_map(|service| &service.entry.destinations);
+        let translated = translated.filter(|server| server.method == Method::Masquerade);
         let devices = neighbours::devices(translated.map(|server| server.address).collect()).await?;
         Ok(Wanted { services, devices, general })
     }
 }
 
-/// The virtual services of a service with these servers, if IPVS forwards it.
-pub fn services(
-    vips: &[IpAddr],
-    service: &onemac_definition::Service,
-    servers: &[pool::Server],
-) -> Vec<VirtualService> {
-    match &service.backends {
-        Some(backends) if backends.forwarded_by() == Which::Ipvs => {
-            plan::virtual_services(vips, service, &pool::targets(backends, servers))
-        }
-        _ => Vec::new(),
-    }
-}
-
-/// The virtual services of a definition whose servers are all healthy.
-pub fn defined(definition: &Definition) -> Vec<VirtualService> {
-    let of = |service: &onemac_definition::Service| {
-        let servers = service.backends.as_ref().map(pool::defined).unwrap_or_default();
-        self::services(&definition.vips, service, &servers)
-    };
-    definition.services.iter().flat_map(of).collect()
-}
-
 /// The kernel's IPVS, and everything that the engine has made and changed there.
 struct Engine {
     ipvs: Ipvs,
-    own: Own,
-    sysctls: sysctl::Changed,
-    synchronisation: Synchronisation,
-    timeouts: Kept,
+    made: Made,
     /// Whether other programs have virtual services too.
     shared: bool,
 }
@@ -273,16 +246,16 @@ fn directory(run_dir: &Path) -> PathBuf {
 }
 
 /// Entries and settings that are remembered in the run directory.
-struct Memory {
+struct Made {
     own: Own,
     sysctls: sysctl::Changed,
     synchronisation: Synchronisation,
     timeouts: Kept,
 }
 
-fn open(run_dir: &Path) -> Result<Memory> {
+fn open(run_dir: &Path) -> Result<Made> {
     let dir = directory(run_dir);
-    Ok(Memory {
+    Ok(Made {
         own: Own::load(&dir, "services.json")?,
         sysctls: sysctl::Changed::load(&dir, &Warnings::default())?,
         synchronisation: Synchronisation::load(&dir)?,
@@ -291,18 +264,13 @@ fn open(run_dir: &Path) -> Result<Memory> {
 }
 
 impl Engine {
-    fn new(ipvs: Ipvs, memory: Memory) -> Self {
-        let Memory { own, sysctls, synchronisation, timeouts } = memory;
-        Engine { ipvs, own, sysctls, synchronisation, timeouts, shared: false }
-    }
-
     /// Makes the table as wanted, beside other programs' entries, and takes over an earlier agent's. If that fails, the
     /// table is left as it was.
     fn start(run_dir: &Path, wanted: &Wanted) -> Result<Self> {
         let ipvs = Ipvs::open().map_err(Failure::failed)?;
         make_directory(&directory(run_dir))?;
-        let mut engine = Engine::new(ipvs, open(run_dir)?);
-        let new = engine.own.value.is_empty();
+        let mut engine = Engine { ipvs, made: open(run_dir)?, shared: false };
+        let new = engine.made.own.value.is_empty();
         match engine.follow(wanted) {
             Ok(_) => Ok(engine),
             Err(error) => {
@@ -318,27 +286,27 @@ impl Engine {
     /// Makes the table as wanted now; returns the changes. Servers that are not wanted any more go when their
     /// connections have ended, so this is to be called again and again.
     fn follow(&mut self, wanted: &Wanted) -> Result<Vec<Change>> {
-        let services: Vec<Service> = wanted.services.iter().map(service).collect();
+        let services: Vec<Service> = wanted.services.iter().map(|service| service.entry.clone()).collect();
         let present = self.ipvs.table().map_err(Failure::failed)?;
         let all = present.iter().map(|present| present.service.key);
-        let foreign: Vec<_> = all.filter(|key| !self.own.value.contains(key)).collect();
+        let foreign: Vec<_> = all.filter(|key| !self.made.own.value.contains(key)).collect();
         self.shared = !foreign.is_empty();
         let hidden = hidden(foreign.into_iter(), &wanted.services);
         if !hidden.is_empty() {
             return Err(refused(&Foreign(hidden)));
         }
         let changes =
-            difference(&present, &services, &self.own.value).map_err(|foreign| refused(&foreign))?;
-        self.sysctls.apply(&settings(wanted))?;
+            difference(&present, &services, &self.made.own.value).map_err(|foreign| refused(&foreign))?;
+        self.made.sysctls.apply(&settings(wanted))?;
         for change in &changes {
             if let Change::AddService(service) = change {
-                self.own.value.insert(service.key);
-                self.own.save()?;
+                self.made.own.value.insert(service.key);
+                self.made.own.save()?;
             }
             self.ipvs.change(change).map_err(Failure::failed)?;
             if let Change::DeleteService(key) = change {
-                self.own.value.remove(key);
-                self.own.save()?;
+                self.made.own.value.remove(key);
+                self.made.own.save()?;
             }
         }
         Ok(changes)
@@ -346,14 +314,14 @@ impl Engine {
 
     /// Removes everything that agents have made, in use or not; returns what it was.
     fn remove(&mut self) -> Result<Vec<String>> {
-        let own = std::mem::take(&mut self.own.value);
-        let settings = self.sysctls.paths();
+        let own = std::mem::take(&mut self.made.own.value);
+        let settings = self.made.sysctls.paths();
         // A step that fails, as on a full disk, does not stop the others.
         let removed = self.ipvs.remove(own).map_err(Failure::failed);
-        let saved = if removed.is_ok() { self.own.save() } else { Ok(()) };
-        let synchronisation = self.synchronisation.stop(&mut self.ipvs);
-        let timeouts = self.timeouts.restore(&mut self.ipvs);
-        self.sysctls.restore()?;
+        let saved = if removed.is_ok() { self.made.own.save() } else { Ok(()) };
+        let synchronisation = self.made.synchronisation.stop(&mut self.ipvs);
+        let timeouts = self.made.timeouts.restore(&mut self.ipvs);
+        self.made.sysctls.restore()?;
         let mut told: Vec<String> = removed?.iter().map(|key| format!("the virtual service {key}")).collect();
         saved?;
         if !synchronisation?.is_empty() {
@@ -369,13 +337,13 @@ impl Engine {
 
 /// Removes everything that an earlier agent has left; returns what it was.
 pub fn clean(run_dir: &Path) -> Result<Vec<String>> {
-    let memory = open(run_dir)?;
-    let Memory { own, sysctls, synchronisation, timeouts } = &memory;
+    let made = open(run_dir)?;
+    let Made { own, sysctls, synchronisation, timeouts } = &made;
     let nothing = own.value.is_empty() && sysctls.paths().is_empty();
     if nothing && synchronisation.is_off() && timeouts.is_off() {
         return Ok(Vec::new());
     }
-    Engine::new(Ipvs::open().map_err(Failure::failed)?, memory).remove()
+    Engine { ipvs: Ipvs::open().map_err(Failure::failed)?, made, shared: false }.remove()
 }
 
 /// Other programs' services that would get no packets any more: the kernel looks for a mark first.
@@ -384,7 +352,7 @@ fn hidden(others: impl Iterator<Item = table::Key>, wanted: &[VirtualService]) -
         let table::Key::Address { address, protocol, port } = *other else { return false };
         wanted.iter().flat_map(|service| &service.marked).any(|marked| {
             let in_range = (marked.ports.first..=marked.ports.last).contains(&port);
-            marked.address == address && transport(marked.protocol) == protocol && in_range
+            marked.address == address && marked.protocol == protocol && in_range
         })
     };
     others.filter(is_hidden).collect()
@@ -433,7 +401,7 @@ fn settings(Wanted { services, devices, general }: &Wanted) -> Vec<Sysctl> {
             "a connection whose server has been removed ends, instead of being kept in silence",
         ),
     ];
-    if services.iter().any(|service| matches!(service.scheduler, Scheduler::Mh | Scheduler::Sh)) {
+    if services.iter().any(VirtualService::is_hashed) {
         table.push(setting(
             "sloppy_tcp",
             1,
@@ -454,7 +422,7 @@ fn settings(Wanted { services, devices, general }: &Wanted) -> Vec<Sysctl> {
             ),
         ]);
     }
-    let has = |ipv6: bool| services.iter().any(|service| key(&service.key).is_ipv6() == ipv6);
+    let has = |ipv6: bool| services.iter().any(|service| service.entry.key.is_ipv6() == ipv6);
     table.extend(forwarding(devices.iter().map(String::as_str), has(false), has(true)));
     table
 }
@@ -462,21 +430,16 @@ fn settings(Wanted { services, devices, general }: &Wanted) -> Vec<Sysctl> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::director::ipvs_table::commands;
-    use crate::director::pool;
+    use crate::director::example;
+    use crate::director::virtual_services::{commands, defined};
 
     #[test]
     fn a_definition_becomes_the_commands_that_an_operator_would_type() {
-        let text = "cluster: a\nsecret_file: s\nvips: [192.0.2.25]\n\
-                    hosts: [{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }]\nservices:\n\
-                    - name: web\n  ports: [80]\n  backends:\n    method: nat\n    scheduler: mh\n    flags: [mh-port]\n\
-                    \x20   persistence: 300s\n    netmask: 255.255.255.0\n    servers:\n\
-                    \x20     - { address: 10.0.0.1, port: 8080, weight: 2, u_threshold: 9 }\n      - { address: local }\n";
-        let definition = onemac_definition::parse("a", text).unwrap();
-        let service = &definition.services[0];
-        let backends = service.backends.as_ref().unwrap();
-        let targets = pool::targets(backends, &pool::defined(backends));
-        let wanted = plan::virtual_services(&definition.vips, service, &targets);
+        let wanted = defined(&example::definition(
+            "ports: [80], vips: [192.0.2.25], backends: { method: nat, engine: ipvs, scheduler: mh, flags: [mh-port], \
+             persistence: 300s, netmask: 255.255.255.0, \
+             servers: [{ address: 10.0.0.1, port: 8080, weight: 2, u_threshold: 9 }, { address: local }] }",
+        ));
         assert_eq!(
             commands(&wanted),
             [
@@ -491,11 +454,8 @@ mod tests {
 
     #[test]
     fn a_mark_hides_nobody_s_service() {
-        let text = "cluster: a\nsecret_file: s\nvips: [192.0.2.25]\n\
-                    hosts: [{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }]\nservices:\n\
-                    - name: web\n  ports: [80, 8000-8010]\n  backends: { method: direct, engine: ipvs, fwmark: 7, \
-                    servers: [{ address: 192.0.2.21 }] }\n";
-        let wanted = defined(&onemac_definition::parse("a", text).unwrap());
+        let backends = "{ method: direct, engine: ipvs, fwmark: 7, servers: [{ address: 192.0.2.21 }] }";
+        let wanted = defined(&example::definition(&format!("ports: [80, 8000-8010], backends: {backends}")));
         let at = |address: &str, protocol, port| table::Key::Address {
             address: address.parse().unwrap(),
             protocol,

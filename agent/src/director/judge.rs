@@ -12,22 +12,23 @@ use onemac_core::time::Time;
 use onemac_definition::{AllFailed, Check, Engine, Method, Protocol, ServerAddress, Service};
 use onemac_rules::Forward;
 
+use super::as_client;
 use super::changes::{self, Changes};
 use super::forwards::{self, Hosts};
-use super::known::{Known, in_tens, warmth};
 use super::meters::{Meter, Meters};
 use super::neighbours::Heard;
-use super::news::{Servers, Turn};
-use super::plan::VirtualService;
-use super::pool::{self, Server};
-use super::saved::{Key, Saved};
-use super::{as_client, ipvs};
+use super::pool::{self, Key, Server, check_of};
+use super::saved::Saved;
+use super::server_health::{ServerHealth, in_tens, warmth};
+use super::updates::{HealthChange, Servers};
+use super::virtual_services::{self, VirtualService};
 use crate::messages::{Backend, ClusterShare, UNTRIED};
 
 /// Minimum time for which a server that a reload removes is kept: connections are counted by then.
 const FORMER: Duration = Duration::from_secs(60);
 
 /// The real servers of all services, as far as this host knows them.
+#[derive(Default)]
 pub struct Judge {
     pub services: Vec<Service>,
     pub vips: Vec<IpAddr>,
@@ -35,7 +36,7 @@ pub struct Judge {
     /// Directory from which checks find relative paths.
     pub base: PathBuf,
     pub changes: Changes,
-    known: BTreeMap<Key, Known>,
+    known: BTreeMap<Key, ServerHealth>,
     /// Servers that were unhealthy when the last agent ended.
     were_ill: BTreeSet<Key>,
     /// Whether all others were healthy then.
@@ -65,7 +66,7 @@ pub struct Judgement {
     /// Servers whose connections are over.
     pub gone: BTreeSet<Key>,
     /// Changes of health that operators are told of.
-    pub turns: Vec<Turn>,
+    pub health_changes: Vec<HealthChange>,
     pub forwards: Vec<Forward>,
     pub virtual_services: Vec<VirtualService>,
 }
@@ -74,20 +75,12 @@ impl Judge {
     /// Goes on with what the last agent knew.
     pub fn new(saved: &Saved, now: Time) -> Self {
         Judge {
-            services: Vec::new(),
-            vips: Vec::new(),
-            hosts: Hosts::default(),
-            base: PathBuf::new(),
             changes: saved.changes.clone(),
-            known: BTreeMap::new(),
             were_ill: saved.ill.clone(),
             continued: saved.continued,
-            tried: BTreeSet::new(),
-            lacking: BTreeSet::new(),
             former: saved.former.clone(),
             followed: now,
-            connections: BTreeMap::new(),
-            meters: Meters::default(),
+            ..Judge::default()
         }
     }
 
@@ -96,7 +89,7 @@ impl Judge {
         self.followed = now;
         for old in std::mem::replace(&mut self.services, services) {
             let had = old.backends.as_ref().map(pool::defined).unwrap_or_default();
-            self.former.extend(had.iter().map(|server| (old.name.clone(), server.text())));
+            self.former.extend(had.iter().map(|server| server.key(&old)));
         }
     }
 
@@ -119,7 +112,7 @@ impl Judge {
         for service in &self.services {
             let Some(backends) = &service.backends else { continue };
             for server in self.servers(service).iter().filter(|server| !server.removed) {
-                let key = (service.name.clone(), server.text());
+                let key = server.key(service);
                 let check = check_of(service, (server.address, server.port));
                 let known = before.remove(&key);
                 let was_ill = self.were_ill.remove(&key);
@@ -132,7 +125,7 @@ impl Judge {
                     }
                 });
                 jobs.extend(check.map(|check| self.job(service, server, check)));
-                let known = known.unwrap_or_else(Known::new);
+                let known = known.unwrap_or_default();
                 let rules = as_client::rules(check);
                 let remote = server.address != ServerAddress::Local;
                 let as_client = (remote && as_client::is_asked(service, backends)).then(|| {
@@ -142,7 +135,7 @@ impl Judge {
                         None => Health::known(rules, !was_ill, now),
                     }
                 });
-                self.known.insert(key, Known { health, as_client, ..known });
+                self.known.insert(key, ServerHealth { health, as_client, ..known });
             }
         }
         if std::mem::take(&mut self.continued) {
@@ -192,7 +185,7 @@ impl Judge {
         }
         match result {
             Ok(()) => known.wants = percentage.filter(|_| feedback).map(in_tens),
-            Err(why) => known.why = why,
+            Err(why) => known.why = Some(why),
         }
     }
 
@@ -227,11 +220,7 @@ impl Judge {
     }
 
     fn elsewhere(&self, addresses: impl Iterator<Item = ServerAddress>) -> BTreeSet<IpAddr> {
-        let ip = |address| match address {
-            ServerAddress::Ip(ip) => Some(ip).filter(|ip| !self.hosts.is_here(*ip)),
-            ServerAddress::Local => None,
-        };
-        addresses.filter_map(ip).collect()
+        addresses.filter_map(pool::ip).filter(|ip| !self.hosts.is_here(*ip)).collect()
     }
 
     /// Decides about all servers. `heard` tells of their machines.
@@ -248,10 +237,10 @@ impl Judge {
             let service = at_present(service, &self.lacking);
             let Some(backends) = &service.backends else { continue };
             let mut servers = self.changes.servers_and_former(&service, &self.former);
-            let mut turned: [Vec<(String, Option<String>)>; 2] = Default::default();
+            let mut changed: [Vec<(String, Option<String>)>; 2] = Default::default();
             let (mut listed, mut untried) = (Vec::new(), false);
             for server in &mut servers {
-                let key = (service.name.clone(), server.text());
+                let key = server.key(&service);
                 let Some(known) = self.known.get_mut(&key) else { continue };
                 let why = known.why_ill(server, backends, (&self.hosts, heard), now);
                 server.healthy = why.is_none();
@@ -259,9 +248,9 @@ impl Judge {
                 server.wants = known.wants.unwrap_or(100);
                 let ill = why.as_deref().filter(|why| *why != UNTRIED);
                 // A server that gets no clients is not reported as unhealthy, nor as healthy because of that.
-                let turns = server.weight > 0 || ill.is_none();
-                if turns && let Some(is_ill) = known.turns(now, ill.is_some()) {
-                    turned[usize::from(is_ill)].push((server.text(), ill.map(str::to_owned)));
+                let is_told = server.weight > 0 || ill.is_none();
+                if is_told && let Some(is_ill) = known.change_to_tell(now, ill.is_some()) {
+                    changed[usize::from(is_ill)].push((server.text(), ill.map(str::to_owned)));
                 }
                 // Its first try may be under way, or the question for its MAC address.
                 let lasts = known.ill.is_some_and(|(_, told)| told);
@@ -284,14 +273,14 @@ impl Judge {
                 });
             }
             for (ill, servers) in
-                [false, true].into_iter().zip(turned).filter(|(_, servers)| !servers.is_empty())
+                [false, true].into_iter().zip(changed).filter(|(_, servers)| !servers.is_empty())
             {
-                all.turns.push(Turn { service: service.name.clone(), ill, servers });
+                all.health_changes.push(HealthChange { service: service.name.clone(), ill, servers });
             }
             let healthy = servers.iter().filter(|s| s.healthy && s.weight > 0).count();
             // If no server is healthy, the fault may be this host's.
             for server in servers.iter_mut().filter(|_| healthy > 0) {
-                let key = (service.name.clone(), server.text());
+                let key = server.key(&service);
                 let is_ill = self.known.get(&key).is_some_and(|known| known.ill.is_some());
                 let is_silent = matches!(server.address, ServerAddress::Ip(ip) if heard.silent.contains(&ip));
                 server.gone = is_silent || is_ill && !server.healthy && !backends.inhibit_on_failure;
@@ -326,7 +315,7 @@ impl Judge {
             let told = Servers { listed, deviations, last_resort, traffic: total, per_second };
             all.servers.insert(service.name.clone(), told);
             all.forwards.extend(forwards::forward(&service, &targets, &self.hosts, &heard.known));
-            all.virtual_services.extend(ipvs::services(&self.vips, &service, &servers));
+            all.virtual_services.extend(virtual_services::of(&self.vips, &service, &servers));
         }
         all
     }
@@ -345,26 +334,14 @@ fn at_present<'a>(service: &'a Service, lacking: &BTreeSet<String>) -> Cow<'a, S
     service
 }
 
-/// The check of a server: its own, else that of all servers.
-pub(super) fn check_of(service: &Service, server: (ServerAddress, Option<u16>)) -> Option<&Check> {
-    let backends = service.backends.as_ref()?;
-    let defined = backends.servers.iter().find(|known| (known.address, known.port) == server);
-    let own = defined.and_then(|server| server.check.as_ref());
-    own.or(backends.check.as_ref()).or(service.check.as_ref())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::director::example;
 
     fn judge(backends: &str) -> Judge {
-        let text = format!(
-            "cluster: a\nsecret_file: s\nvips: [192.0.2.25]\n\
-             hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\n\
-             services: [{{ name: web, ports: [80], backends: {{ method: nat, snat: true, {backends} }} }}]\n"
-        );
-        let mut judge = Judge::new(&Saved::default(), Time::default());
-        judge.follow(onemac_definition::parse("a", &text).unwrap().services, Time::default());
+        let mut judge = Judge::default();
+        judge.follow(vec![example::web(&format!("method: nat, snat: true, {backends}"))], Time::default());
         judge
     }
 

@@ -11,17 +11,17 @@ pub fn slots(servers: &[(String, u16)], slots: u32) -> Vec<u16> {
     if heaviest == 0 || slots < 2 {
         return Vec::new();
     }
-    let mut turns: Vec<Turns> = (0..)
+    let mut permutations: Vec<Permutation> = (0..)
         .zip(servers)
         .filter(|(_, (_, weight))| *weight > 0)
-        .map(|(place, (name, weight))| Turns::new(place, name, u32::from(*weight), slots))
+        .map(|(place, (name, weight))| Permutation::new(place, name, u32::from(*weight), slots))
         .collect();
     // If two servers want one slot, the order decides, which must not be that of the definition.
-    turns.sort_by_key(|server| server.digest);
+    permutations.sort_by_key(|server| server.digest);
     let mut taken: Vec<Option<u16>> = vec![None; slots as usize];
     let mut free = slots;
     loop {
-        for server in &mut turns {
+        for server in &mut permutations {
             // The heaviest has a turn in every round, the others as often as their weights say.
             server.credit += server.weight;
             if server.credit < heaviest {
@@ -57,7 +57,7 @@ pub fn slots_of_some(usual: &[(String, u16)], now: &[(String, u16)], slots: u32)
 }
 
 /// One server's way through the slots.
-struct Turns {
+struct Permutation {
     place: u16,
     weight: u32,
     credit: u32,
@@ -66,12 +66,19 @@ struct Turns {
     digest: [u8; 32],
 }
 
-impl Turns {
+impl Permutation {
     fn new(place: u16, name: &str, weight: u32, slots: u32) -> Self {
         let digest = *blake3::hash(name.as_bytes()).as_bytes();
         let number =
             |at: usize| u32::from_le_bytes([digest[at], digest[at + 1], digest[at + 2], digest[at + 3]]);
-        Turns { place, weight, credit: 0, next: number(0) % slots, skip: number(4) % (slots - 1) + 1, digest }
+        Permutation {
+            place,
+            weight,
+            credit: 0,
+            next: number(0) % slots,
+            skip: number(4) % (slots - 1) + 1,
+            digest,
+        }
     }
 }
 

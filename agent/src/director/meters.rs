@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use onemac_core::time::Time;
 
-use super::saved::Key;
+use super::pool::Key;
 use crate::messages::Traffic;
 
 /// Traffic of one server, or of all servers of a service.
@@ -37,7 +37,7 @@ impl Meters {
             meter.last = *now;
             meter.add(more, passed);
             let sum = of_services.entry(&key.0).or_default();
-            *sum = sum_of(*sum, more);
+            *sum = sum.plus(more);
         }
         self.services.retain(|service, _| of_services.contains_key(service.as_str()));
         for (service, more) in of_services {
@@ -63,19 +63,6 @@ impl Meter {
             None => Traffic::default(),
         };
     }
-}
-
-/// Sum of two values; a number that only one of them has is kept.
-pub fn sum_of(a: Traffic, b: Traffic) -> Traffic {
-    let either = |a: Option<u64>, b: Option<u64>| a.or(b.map(|_| 0));
-    let a = Traffic {
-        connections: either(a.connections, b.connections),
-        packets_in: either(a.packets_in, b.packets_in),
-        bytes_in: either(a.bytes_in, b.bytes_in),
-        packets_out: either(a.packets_out, b.packets_out),
-        bytes_out: either(a.bytes_out, b.bytes_out),
-    };
-    a.with(b, u64::saturating_add)
 }
 
 #[cfg(test)]

@@ -12,11 +12,12 @@ use netlink_packet_route::neighbour::{
 use netlink_packet_route::route::{RouteAttribute, RouteMessage};
 use nix::net::if_::if_nametoindex;
 use onemac_core::time::Time;
-use onemac_definition::{Definition, Method, ServerAddress};
+use onemac_definition::{Definition, Method};
 use onemac_rules::MacAddr;
 use rtnetlink::{Handle, RouteMessageBuilder, new_connection};
 
 use super::forwards::Neighbours;
+use super::pool;
 use crate::failure::{Failure, Result};
 
 /// Port of the discard service.
@@ -307,14 +308,7 @@ pub async fn devices(servers: BTreeSet<IpAddr>) -> Result<BTreeSet<String>> {
 pub fn servers(definition: &Definition, method: Method) -> impl Iterator<Item = IpAddr> {
     let backends = definition.services.iter().filter_map(|service| service.backends.as_ref());
     let of_method = backends.filter(move |backends| backends.method == method);
-    of_method.flat_map(|backends| {
-        let sorry = backends.sorry.map(|sorry| sorry.address);
-        let all = backends.servers.iter().map(|server| server.address).chain(sorry);
-        all.filter_map(|address| match address {
-            ServerAddress::Ip(ip) => Some(ip),
-            ServerAddress::Local => None,
-        })
-    })
+    of_method.flat_map(pool::addresses).filter_map(pool::ip)
 }
 
 fn open() -> Result<Handle> {

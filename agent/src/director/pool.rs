@@ -1,12 +1,15 @@
 //! The real servers of a service as they are now, and their shares of the clients.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use onemac_core::sight::{IpVersion, PerVersion};
-use onemac_definition::{Backends, Method, Quorum, ServerAddress};
+use onemac_definition::{Backends, Check, Method, Quorum, ServerAddress, Service};
 
 /// Warmth of a server that has reached its whole weight, see [`Server::warmth`].
 pub const WARM: u16 = 1000;
+
+/// A server by the name of its service and its [text](Server::text).
+pub type Key = (String, String);
 
 /// A real server, by the definition and with its present state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,13 +36,12 @@ pub struct Server {
 impl Server {
     /// A server that gets no new clients: it is kept for the connections that it has.
     pub fn removed(address: ServerAddress, port: Option<u16>) -> Self {
-        let (u_threshold, l_threshold) = (0, 0);
         Server {
             address,
             port,
             weight: 0,
-            u_threshold,
-            l_threshold,
+            u_threshold: 0,
+            l_threshold: 0,
             healthy: true,
             warmth: WARM,
             wants: 100,
@@ -52,6 +54,28 @@ impl Server {
     pub fn text(&self) -> String {
         print(self.address, self.port)
     }
+
+    pub fn key(&self, service: &Service) -> Key {
+        (service.name.clone(), self.text())
+    }
+}
+
+/// The IP address of a server; `None` for `local`.
+pub fn ip(address: ServerAddress) -> Option<IpAddr> {
+    if let ServerAddress::Ip(ip) = address { Some(ip) } else { None }
+}
+
+/// Addresses of the definition's servers, the sorry server's last.
+pub fn addresses(backends: &Backends) -> impl Iterator<Item = ServerAddress> {
+    backends.servers.iter().map(|server| server.address).chain(backends.sorry.map(|sorry| sorry.address))
+}
+
+/// The check of a server: its own, else that of all servers.
+pub fn check_of(service: &Service, server: (ServerAddress, Option<u16>)) -> Option<&Check> {
+    let backends = service.backends.as_ref()?;
+    let defined = backends.servers.iter().find(|known| (known.address, known.port) == server);
+    let own = defined.and_then(|server| server.check.as_ref());
+    own.or(backends.check.as_ref()).or(service.check.as_ref())
 }
 
 /// A real server as operators write it, with its port where that differs from the service's.
@@ -84,16 +108,11 @@ pub struct Target {
 /// The servers of the definition, all of them healthy.
 pub fn defined(backends: &Backends) -> Vec<Server> {
     let server = |s: &onemac_definition::Server| Server {
-        address: s.address,
-        port: s.port,
         weight: s.weight,
         u_threshold: s.u_threshold,
         l_threshold: s.l_threshold,
-        healthy: true,
-        warmth: WARM,
-        wants: 100,
         removed: false,
-        gone: false,
+        ..Server::removed(s.address, s.port)
     };
     backends.servers.iter().map(server).collect()
 }
@@ -198,12 +217,7 @@ pub fn targets(backends: &Backends, servers: &[Server]) -> Vec<Target> {
 
 /// Whether clients of an IP version can be sent on to this address. A tunnel takes both.
 pub fn serves(method: Method, address: ServerAddress, version: IpVersion) -> bool {
-    match address {
-        ServerAddress::Ip(address) => {
-            method == Method::Tunnel || address.is_ipv4() == (version == IpVersion::V4)
-        }
-        ServerAddress::Local => true,
-    }
+    method == Method::Tunnel || ip(address).is_none_or(|ip| ip.is_ipv4() == (version == IpVersion::V4))
 }
 
 /// The weight that a server has reached, of that which it wants: at least 1, unless it is drained or wants nothing.
@@ -216,15 +230,11 @@ fn reached(server: &Server) -> u16 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::director::example;
 
     fn backends(more: &str) -> Backends {
-        let text = format!(
-            "cluster: a\nsecret_file: s\nvips: [192.0.2.25, \"2001:db8::25\"]\n\
-             hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\n\
-             services:\n- name: web\n  ports: [80]\n  backends:\n    method: direct\n    {more}\n    servers:\n\
-             \x20     - {{ address: 192.0.2.21, weight: 10 }}\n      - {{ address: 192.0.2.22, weight: 20 }}\n"
-        );
-        onemac_definition::parse("a", &text).unwrap().services[0].backends.clone().unwrap()
+        let servers = "[{ address: 192.0.2.21, weight: 10 }, { address: 192.0.2.22, weight: 20 }]";
+        example::web(&format!("method: direct, {more}, servers: {servers}")).backends.unwrap()
     }
 
     /// As with the kernel's IPVS; a removed or unhealthy one has left the table there.
@@ -273,7 +283,7 @@ mod tests {
 
     #[test]
     fn the_sorry_server_takes_over_below_the_quorum() {
-        let backends = backends("quorum: 2\n    sorry: { address: 192.0.2.99 }");
+        let backends = backends("quorum: 2, sorry: { address: 192.0.2.99 }");
         let resort = |healthy: bool| {
             let mut servers = defined(&backends);
             servers[0].healthy = healthy;
@@ -300,8 +310,8 @@ mod tests {
             targets(&backends, &servers).iter().map(|t| (t.weight.v4, t.weight.v6)).collect()
         };
         assert_eq!(weights(""), [(10, 0), (20, 0), (0, 10)]);
-        assert_eq!(weights("\n    sorry: { address: local }"), [(0, 0), (0, 0), (0, 10), (1, 0)]);
-        assert_eq!(weights("\n    sorry: { address: \"2001:db8::99\" }"), [(10, 0), (20, 0), (0, 10)]);
+        assert_eq!(weights(", sorry: { address: local }"), [(0, 0), (0, 0), (0, 10), (1, 0)]);
+        assert_eq!(weights(", sorry: { address: \"2001:db8::99\" }"), [(10, 0), (20, 0), (0, 10)]);
     }
 
     #[test]

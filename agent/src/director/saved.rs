@@ -11,12 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use super::changes::Changes;
 use super::forwards::{self, Hosts, Neighbours};
-use super::plan::VirtualService;
-use super::{ipvs, pool};
+use super::pool::{self, Key};
+use super::virtual_services::{self, VirtualService};
 use crate::files;
-
-/// A server by its service and its text.
-pub type Key = (String, String);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Saved {
@@ -76,14 +73,14 @@ impl Saved {
     fn servers(&self, service: &onemac_definition::Service) -> Vec<pool::Server> {
         let mut servers = self.changes.servers_and_former(service, &self.former);
         for server in &mut servers {
-            server.healthy = !self.ill.contains(&(service.name.clone(), server.text()));
+            server.healthy = !self.ill.contains(&server.key(service));
         }
         servers
     }
 
     /// Virtual services for the kernel's IPVS at the start, with the same servers.
     pub fn virtual_services(&self, definition: &Definition) -> Vec<VirtualService> {
-        let of = |service| ipvs::services(&definition.vips, service, &self.servers(service));
+        let of = |service| virtual_services::of(&definition.vips, service, &self.servers(service));
         definition.services.iter().flat_map(of).collect()
     }
 
@@ -102,14 +99,12 @@ impl Saved {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::director::example;
 
     /// The number of a removed server is in the marks of its connections.
     #[test]
     fn the_rules_know_a_removed_server_after_a_restart() {
-        let text = "cluster: a\nsecret_file: s\nvips: [192.0.2.25]\n\
-                    hosts: [{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }]\n\
-                    services: [{ name: web, ports: [80], backends: { method: direct, servers: [{ address: 192.0.2.21 }] } }]\n";
-        let definition = onemac_definition::parse("a", text).unwrap();
+        let definition = example::forwarding("method: direct, servers: [{ address: 192.0.2.21 }]");
         let former = [("web".to_owned(), "192.0.2.22".to_owned())].into();
         let saved = Saved::new(Changes::default(), BTreeSet::new(), former, &Neighbours::new());
         let hosts = Hosts::new(&definition, &definition.hosts[0]);

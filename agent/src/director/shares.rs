@@ -6,7 +6,7 @@ use std::time::Duration;
 use onemac_core::time::Time;
 use serde::{Deserialize, Serialize};
 
-use super::news::Servers;
+use super::updates::Servers;
 use crate::messages::{Backend, ClusterShare, Traffic};
 
 /// Interval at which each director tells its part, and time for which that counts.
@@ -91,8 +91,8 @@ impl Others {
         for share in others {
             let both = sum.connections.into_iter().chain(share.connections);
             sum.connections = both.reduce(u32::saturating_add);
-            sum.traffic = super::meters::sum_of(sum.traffic, traffic(share.total));
-            sum.per_second = super::meters::sum_of(sum.per_second, traffic(share.per_second));
+            sum.traffic = sum.traffic.plus(traffic(share.total));
+            sum.per_second = sum.per_second.plus(traffic(share.per_second));
         }
         sum
     }

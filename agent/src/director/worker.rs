@@ -5,24 +5,26 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
+use std::mem::take;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use onemac_checks::{Outcome, Runner};
 use onemac_core::time::Time;
-use onemac_definition::{Definition, ServerAddress, Service};
+use onemac_definition::{Definition, Service};
 use onemac_rules::netlink::Netfilter;
 use onemac_rules::{Forward, MacAddr};
 use tokio::runtime;
 use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel};
 
-use super::astray::{Astray, Slots, Told};
+use super::astray::{Astray, Reported, Slots};
 use super::connections::Counted;
 use super::ipvs::{self, Table};
-use super::judge::{Judge, Judgement, check_of};
+use super::judge::{Judge, Judgement};
 use super::neighbours::{Watch, Watched};
-use super::news::{Instruction, News, Turn};
-use super::saved::{Key, Saved};
+use super::pool::{self, Key, check_of};
+use super::saved::Saved;
+use super::updates::{HealthChange, Instruction, Update};
 use super::{as_client, changes, connections, forwards};
 use crate::clock;
 use crate::failure::{Failure, Result};
@@ -37,8 +39,8 @@ const COUNT: Duration = Duration::from_secs(2);
 const COUNT_PAUSE: u32 = 20;
 /// Time for which connections from before a change of the slots may last.
 const CONNECTIONS_LAST: Duration = Duration::from_secs(3600);
-/// Capacity of the channel for news, which the loop takes at its next turn.
-const NEWS: usize = 64;
+/// Capacity of the channel for updates, which the loop takes at its next turn.
+const UPDATES: usize = 64;
 
 struct Worker {
     run_dir: PathBuf,
@@ -49,7 +51,7 @@ struct Worker {
     /// Last decision.
     judged: Judgement,
     /// Changes of health that are still to be reported.
-    turns: Vec<Turn>,
+    health_changes: Vec<HealthChange>,
     watch: Watch,
     runner: Runner,
     /// Forwarding that the rules were last told.
@@ -58,7 +60,7 @@ struct Worker {
     /// Time of the last change of a service's slots, if it is recent.
     slots_changed: BTreeMap<String, Time>,
     /// Reports of connections that the other directors have got, and those that they are to get.
-    astray: Told,
+    astray: Reported,
     to_tell: Vec<Astray>,
     saved: Option<Saved>,
     tell: Box<dyn Fn(Vec<Forward>) + Send>,
@@ -76,7 +78,7 @@ pub fn start(
     forwarded: Vec<Forward>,
     tell: Box<dyn Fn(Vec<Forward>) + Send>,
     table: Table,
-) -> Result<(UnboundedSender<Instruction>, Receiver<News>)> {
+) -> Result<(UnboundedSender<Instruction>, Receiver<Update>)> {
     let cannot = |e| Failure::failed(format_args!("cannot start the thread that checks real servers: {e}"));
     let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(cannot)?;
     let seed = u64::from_le_bytes(random::bytes()?);
@@ -91,13 +93,13 @@ pub fn start(
         gateway: None,
         judge: Judge::new(&saved, clock::now()),
         judged: Judgement::default(),
-        turns: Vec::new(),
+        health_changes: Vec::new(),
         watch,
         runner,
         forwarded,
         seed: 0,
         slots_changed: BTreeMap::new(),
-        astray: Told::default(),
+        astray: Reported::default(),
         to_tell: Vec::new(),
         saved: None,
         tell,
@@ -106,12 +108,12 @@ pub fn start(
         wanted: ipvs::Wanted::default(),
     };
     let (instructions, ordered) = unbounded_channel();
-    let (news, told) = channel(NEWS);
+    let (updates, told) = channel(UPDATES);
     let serve = move || {
         if let Err(error) = onemac_checks::take_ordinary_priority() {
             tracing::warn!("the thread that looks after real servers keeps its real-time priority: {error}");
         }
-        runtime.block_on(worker.serve(ordered, outcomes, news));
+        runtime.block_on(worker.serve(ordered, outcomes, updates));
     };
     std::thread::Builder::new().name("director".into()).spawn(serve).map_err(cannot)?;
     Ok((instructions, told))
@@ -122,14 +124,14 @@ impl Worker {
         mut self,
         mut instructions: UnboundedReceiver<Instruction>,
         mut outcomes: Receiver<Outcome>,
-        news: Sender<News>,
+        updates: Sender<Update>,
     ) {
         let (mut looked, mut counted, mut followed) = (Time::default(), Time::default(), Time::default());
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (counts, mut found) = unbounded_channel::<(Counted, Time, Time)>();
         let (mut last, mut counts_at_once) = (None, false);
-        let (probes, mut probed) = unbounded_channel::<Vec<(Key, bool)>>();
+        let (tests, mut tested) = unbounded_channel::<Vec<(Key, bool)>>();
         let mut asked = Time::default();
         loop {
             tokio::select! {
@@ -150,7 +152,7 @@ impl Worker {
                     self.to_tell.extend(self.astray.messages(clock::now(), found.astray));
                     (self.judge.connections, counted) = (found.living, next);
                 }
-                Some(answers) = probed.recv() => {
+                Some(answers) = tested.recv() => {
                     self.judge.take_answers(&answers, clock::now());
                     asked = clock::now();
                 }
@@ -159,12 +161,8 @@ impl Worker {
             let now = clock::now();
             let direct = self.judge.on_segment();
             if now >= looked + LOOK || !direct.is_subset(&self.watch.heard.answering) {
-                let ill = self.judged.ill_servers.iter().filter_map(|(_, server)| {
-                    match changes::parse(server)?.0 {
-                        ServerAddress::Ip(ip) => Some(ip),
-                        ServerAddress::Local => None,
-                    }
-                });
+                let ill = self.judged.ill_servers.iter();
+                let ill = ill.filter_map(|(_, server)| pool::ip(changes::parse(server)?.0));
                 let all = self.judge.addresses().union(&direct).copied().collect();
                 let watched = Watched { direct, all, ill: ill.collect() };
                 self.watch.look(now, &self.device, &watched).await;
@@ -178,7 +176,7 @@ impl Worker {
             if now >= asked + as_client::INTERVAL {
                 // Until the answers are there.
                 asked = now + Duration::from_secs(3600);
-                self.ask_as_client(probes.clone()).await;
+                self.ask_as_client(tests.clone()).await;
             }
             // Clients that are connecting to a server that has become unhealthy must not wait for the next count, nor
             // must the directors that take over if this one dies.
@@ -193,14 +191,12 @@ impl Worker {
             }
             let told = (&self.judged.servers, &self.judged.ill);
             let is_new = last.as_ref().is_none_or(|(servers, ill)| told != (servers, ill));
-            if is_new || !self.turns.is_empty() || !self.to_tell.is_empty() {
+            if is_new || !self.health_changes.is_empty() || !self.to_tell.is_empty() {
+                let Ok(place) = updates.try_reserve() else { continue };
                 let (servers, ill) = (told.0.clone(), told.1.clone());
-                if let Ok(place) = news.try_reserve() {
-                    let (turns, astray) =
-                        (std::mem::take(&mut self.turns), std::mem::take(&mut self.to_tell));
-                    last = Some((servers.clone(), ill.clone()));
-                    place.send(News { servers, ill, turns, astray });
-                }
+                last = Some((servers.clone(), ill.clone()));
+                let (health_changes, astray) = (take(&mut self.health_changes), take(&mut self.to_tell));
+                place.send(Update { servers, ill, health_changes, astray });
             }
         }
     }
@@ -210,7 +206,7 @@ impl Worker {
         let judged = self.judge.judge(&self.watch.heard, now);
         let mut is_urgent = judged.ill_servers.difference(&self.judged.ill_servers).next().is_some();
         self.judged = judged;
-        self.turns.append(&mut self.judged.turns);
+        self.health_changes.append(&mut self.judged.health_changes);
         self.slots_changed.retain(|_, at| now.since(*at) < CONNECTIONS_LAST);
         if self.judged.forwards != self.forwarded {
             (self.tell)(self.judged.forwards.clone());
@@ -266,13 +262,10 @@ impl Worker {
         let judge = &self.judge;
         for service in &judge.services {
             for server in judge.servers(service) {
-                let key = (service.name.clone(), server.text());
+                let key = server.key(service);
                 let check = check_of(service, (server.address, server.port));
                 patience = patience.max(check.map_or(Duration::ZERO, |check| check.timeout));
-                let mac = match server.address {
-                    ServerAddress::Ip(address) => self.watch.heard.known.get(&address),
-                    ServerAddress::Local => None,
-                };
+                let mac = pool::ip(server.address).and_then(|ip| self.watch.heard.known.get(&ip));
                 let asked = judge.is_asked_as_client(&key);
                 match as_client::question(service, &judge.vips, &server, mac, &judge.hosts).filter(|_| asked)
                 {

@@ -24,29 +24,29 @@ pub enum Instruction {
 }
 
 /// A message from the thread.
-pub struct News {
+pub struct Update {
     /// All real servers, by service.
     pub servers: BTreeMap<String, Servers>,
     /// Reason why this host cannot forward a service to any server; `None` if it can.
     pub ill: BTreeMap<String, Option<String>>,
     /// Servers that have become healthy or unhealthy.
-    pub turns: Vec<Turn>,
+    pub health_changes: Vec<HealthChange>,
     /// Reports for the other directors.
     pub astray: Vec<Astray>,
 }
 
 /// Real servers of a service that have become healthy or unhealthy together.
-pub struct Turn {
+pub struct HealthChange {
     pub service: String,
     pub ill: bool,
     /// Each with the reason, if it is unhealthy.
     pub servers: Vec<(String, Option<String>)>,
 }
 
-impl Turn {
+impl HealthChange {
     /// The event for operators about these servers.
-    pub fn into_news(self) -> events::News {
-        let Turn { service, ill, servers } = self;
+    pub fn into_event(self) -> events::News {
+        let HealthChange { service, ill, servers } = self;
         let which = if servers.len() == 1 { "real server" } else { "real servers" };
         let with_reason = |(server, why): &(String, Option<String>)| match why {
             Some(why) => format!("{server} ({why})"),

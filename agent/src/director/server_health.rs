@@ -17,12 +17,14 @@ const TOLD: Duration = Duration::from_secs(2);
 /// Number of steps in which a server that warms up reaches its weight.
 const STEPS: u16 = 10;
 
-/// State of one server.
-pub struct Known {
+/// State of one server; by default of one that has not been tried yet.
+#[derive(Default)]
+pub struct ServerHealth {
     pub health: Option<Health>,
     /// Whether clients would get its answers, if it can be tested in the name of one.
     pub as_client: Option<Health>,
-    pub why: String,
+    /// Last error of its check.
+    pub why: Option<String>,
     /// Time at which it became healthy again.
     pub rose: Option<Time>,
     /// Part of its weight that it asks for, in per cent, if its check tells one.
@@ -31,16 +33,10 @@ pub struct Known {
     pub ill: Option<(Time, bool)>,
 }
 
-impl Known {
-    /// A server that has not been tried yet.
-    pub fn new() -> Self {
-        let why = UNTRIED.into();
-        Known { health: None, as_client: None, why, rose: None, wants: None, ill: None }
-    }
-
+impl ServerHealth {
     /// Whether an operator is to be told now that it has become unhealthy (true) or healthy (false). Short failures are
     /// not reported: the MAC address of a new server is not known at once.
-    pub fn turns(&mut self, now: Time, ill: bool) -> Option<bool> {
+    pub fn change_to_tell(&mut self, now: Time, ill: bool) -> Option<bool> {
         match (&mut self.ill, ill) {
             (None, true) => self.ill = Some((now, false)),
             (Some((since, told @ false)), true) if now.since(*since) >= TOLD => {
@@ -72,7 +68,8 @@ impl Known {
             return Some("nobody answers for its address on this segment (ARP, NDP)".into());
         }
         if let Some(health) = self.health.as_ref().filter(|health| !health.is_well()) {
-            return Some(if health.is_held(now) { HELD_OUT.into() } else { self.why.clone() });
+            let why = if health.is_held(now) { HELD_OUT } else { self.why.as_deref().unwrap_or(UNTRIED) };
+            return Some(why.into());
         }
         let unanswered = self.as_client.as_ref().filter(|health| !health.is_well());
         unanswered.map(|_| as_client::why_ill(backends.method).into())

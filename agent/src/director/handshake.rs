@@ -17,7 +17,7 @@ use onemac_rules::{MacAddr, directing_mac};
 use pnet::packet::tcp::TcpFlags;
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::saved::Key;
+use super::pool::Key;
 use super::segment::{self, ETHERNET, Segment, is_ipv4};
 use crate::kernel::packet::PacketSocket;
 use crate::random;

@@ -1,0 +1,269 @@
+//! The virtual services of a definition, as entries of the kernel's IPVS table. A pure description: their installation is
+//! elsewhere.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use onemac_definition::{
+    Backends, Definition, Engine, Flag, Keyword, Method, Netmask, PortRange, Protocol, Service, Tunnel,
+};
+use onemac_ipvs::difference;
+use onemac_ipvs::table::{self, Destination, Flags, Key};
+use serde::{Serialize, Serializer};
+use serde_json::json;
+
+use super::pool::{self, Server, Target};
+
+/// A service as clients reach it, and its real servers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VirtualService {
+    /// The definition's service that it belongs to.
+    pub service: String,
+    /// Its entry in the kernel's table. The loopback address stands for the director itself.
+    pub entry: table::Service,
+    /// Flags as the definition names them.
+    flags: Vec<Flag>,
+    /// With a mark: the packets that get it.
+    pub marked: Vec<Marked>,
+}
+
+/// Packets to some ports of a shared address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Marked {
+    pub address: IpAddr,
+    pub protocol: table::Protocol,
+    pub ports: PortRange,
+}
+
+impl VirtualService {
+    /// Whether a hash of the client chooses the server, the same on every director.
+    pub fn is_hashed(&self) -> bool {
+        matches!(self.entry.scheduler.as_str(), "mh" | "sh")
+    }
+}
+
+/// The virtual services of a definition whose servers are all healthy.
+pub fn defined(definition: &Definition) -> Vec<VirtualService> {
+    let servers = |service: &Service| service.backends.as_ref().map(pool::defined).unwrap_or_default();
+    definition.services.iter().flat_map(|service| of(&definition.vips, service, &servers(service))).collect()
+}
+
+/// The commands of ipvsadm that make this table from nothing.
+pub fn commands(wanted: &[VirtualService]) -> Vec<String> {
+    let entries: Vec<_> = wanted.iter().map(|service| service.entry.clone()).collect();
+    let changes = difference(&[], &entries, &BTreeSet::new()).unwrap_or_default();
+    changes.iter().map(ToString::to_string).collect()
+}
+
+/// The virtual services of a service with these servers, if IPVS forwards it. `vips` are all shared addresses.
+pub fn of(vips: &[IpAddr], service: &Service, servers: &[Server]) -> Vec<VirtualService> {
+    let by_ipvs = service.backends.as_ref().filter(|backends| backends.forwarded_by() == Engine::Ipvs);
+    let Some(backends) = by_ipvs else { return Vec::new() };
+    let vips = if service.vips.is_empty() { vips } else { &service.vips };
+    let targets = pool::targets(backends, servers);
+    let make = |key: Key| VirtualService {
+        service: service.name.clone(),
+        entry: entry(key, backends, &targets),
+        flags: backends.flags.clone(),
+        marked: if backends.fwmark.is_some() { marked(vips, service, key.is_ipv6()) } else { Vec::new() },
+    };
+    if let Some(mark) = backends.fwmark {
+        let families = [false, true].into_iter().filter(|v6| vips.iter().any(|vip| vip.is_ipv6() == *v6));
+        return families.map(|ipv6| make(Key::Mark { mark, ipv6 })).collect();
+    }
+    let protocols = match &service.protocols[..] {
+        [] => &[Protocol::Tcp, Protocol::Udp],
+        some => some,
+    };
+    // Port 0 stands for all ports, which the kernel allows with persistence only.
+    let ports: Vec<u16> = match &service.ports[..] {
+        [] => vec![0],
+        some => some.iter().flat_map(|range| range.first..=range.last).collect(),
+    };
+    let mut all = Vec::new();
+    for &address in vips {
+        for protocol in protocols.iter().map(transport) {
+            all.extend(ports.iter().map(|&port| make(Key::Address { address, protocol, port })));
+        }
+    }
+    all
+}
+
+fn entry(key: Key, backends: &Backends, targets: &[Target]) -> table::Service {
+    let bits = |flag: &Flag| match flag {
+        Flag::Ops => Flags::ONE_PACKET,
+        Flag::ShFallback | Flag::MhFallback | Flag::Flag1 => Flags::SCHEDULER_1,
+        Flag::ShPort | Flag::MhPort | Flag::Flag2 => Flags::SCHEDULER_2,
+        Flag::Flag3 => Flags::SCHEDULER_3,
+    };
+    table::Service {
+        key,
+        scheduler: backends.scheduler.as_str().to_owned(),
+        flags: backends.flags.iter().map(bits).fold(Flags::default(), Flags::with),
+        persistence_s: backends.persistence.map(|p| u32::try_from(p.as_secs()).unwrap_or(u32::MAX)),
+        netmask_bits: match (backends.netmask, key.is_ipv6()) {
+            (Some(Netmask::V4(bits)), false) | (Some(Netmask::V6(bits)), true) => bits,
+            (_, false) => 32,
+            (_, true) => 128,
+        },
+        destinations: once(targets.iter().filter_map(|target| destination(target, key, backends))),
+    }
+}
+
+fn transport(protocol: &Protocol) -> table::Protocol {
+    match protocol {
+        Protocol::Tcp => table::Protocol::Tcp,
+        Protocol::Udp => table::Protocol::Udp,
+    }
+}
+
+/// A server with the service's port and one without a port are the same to the kernel: the former server of a reload,
+/// for example, or one that an operator has added. The larger weight counts.
+fn once(destinations: impl Iterator<Item = Destination>) -> Vec<Destination> {
+    let mut all: Vec<Destination> = Vec::new();
+    for next in destinations {
+        match all.iter_mut().find(|known| known.key() == next.key()) {
+            Some(known) if known.weight < next.weight => *known = next,
+            Some(_) => {}
+            None => all.push(next),
+        }
+    }
+    all
+}
+
+/// Packets that get the mark of a service; none in particular for a service without ports.
+fn marked(vips: &[IpAddr], service: &Service, ipv6: bool) -> Vec<Marked> {
+    let mut all = Vec::new();
+    for &address in vips.iter().filter(|vip| vip.is_ipv6() == ipv6) {
+        for protocol in service.protocols.iter().map(transport) {
+            all.extend(service.ports.iter().map(|&ports| Marked { address, protocol, ports }));
+        }
+    }
+    all
+}
+
+/// A server serves the shared addresses of its own IP version; a tunnel takes both.
+fn destination(target: &Target, key: Key, backends: &Backends) -> Option<Destination> {
+    let ipv6 = key.is_ipv6();
+    let own: IpAddr = if ipv6 { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() };
+    let address = pool::ip(target.address).unwrap_or(own);
+    let method = match (backends.method, backends.tunnel) {
+        // As `ipvsadm -g` at an address of the director's own: the kernel finds out that it is local.
+        _ if address == own => table::Method::Route,
+        (Method::Nat, _) => table::Method::Masquerade,
+        (Method::Direct, _) => table::Method::Route,
+        (Method::Tunnel, Tunnel::Ipip) => table::Method::Tunnel(table::Tunnel::Ipip),
+        (Method::Tunnel, Tunnel::Gue { port }) => table::Method::Tunnel(table::Tunnel::Gue { port }),
+        (Method::Tunnel, Tunnel::Gre) => table::Method::Tunnel(table::Tunnel::Gre),
+    };
+    (address.is_ipv6() == ipv6 || backends.method == Method::Tunnel).then_some(Destination {
+        address,
+        port: target.port.unwrap_or(if let Key::Address { port, .. } = key { port } else { 0 }),
+        method,
+        weight: if ipv6 { target.weight.v6 } else { target.weight.v4 }.into(),
+        u_threshold: target.u_threshold,
+        l_threshold: target.l_threshold,
+    })
+}
+
+/// As `onemac plan --json` has it, in the words of ipvsadm.
+impl Serialize for VirtualService {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let entry = &self.entry;
+        let mut all = match entry.key {
+            Key::Address { address, protocol, port } => {
+                json!({ "address": address, "protocol": protocol, "port": port })
+            }
+            Key::Mark { mark, ipv6 } => json!({ "fwmark": mark, "ipv6": ipv6 }),
+        };
+        all["service"] = json!(self.service);
+        all["scheduler"] = json!(entry.scheduler);
+        all["flags"] = self.flags.iter().map(|flag| flag.as_str()).collect();
+        all["persistence_s"] = json!(entry.persistence_s);
+        all["netmask_bits"] = json!(entry.netmask_bits);
+        all["destinations"] = entry.destinations.iter().map(as_json).collect();
+        all.serialize(to)
+    }
+}
+
+fn as_json(server: &Destination) -> serde_json::Value {
+    let method = match server.method {
+        table::Method::Masquerade => "masquerade",
+        table::Method::Tunnel(_) => "tunnel",
+        _ if server.address.is_loopback() => "local",
+        _ => "route",
+    };
+    let mut all = json!({
+        "address": server.address, "port": server.port, "method": method, "weight": server.weight,
+        "u_threshold": server.u_threshold, "l_threshold": server.l_threshold,
+    });
+    match server.method {
+        table::Method::Tunnel(table::Tunnel::Gue { port }) => all["tunnel"] = json!(format!("gue:{port}")),
+        table::Method::Tunnel(table::Tunnel::Gre) => all["tunnel"] = json!("gre"),
+        _ => {}
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::director::example;
+
+    fn services(backends: &str) -> serde_json::Value {
+        json!(defined(&example::definition(&format!(
+            "ports: [80, 443], backends: {{ engine: ipvs, {backends} }}"
+        ))))
+    }
+
+    #[test]
+    fn each_address_and_port_is_a_virtual_service_with_the_servers_of_its_family() {
+        let found = services(
+            "method: nat, scheduler: wlc, \
+             servers: [{ address: 10.0.0.1, port: 8080, weight: 2, u_threshold: 9 }, { address: local }]",
+        );
+        assert_eq!(found.as_array().unwrap().len(), 4);
+        assert_eq!(
+            found[0],
+            json!({
+                "service": "web", "address": "192.0.2.25", "protocol": "tcp", "port": 80, "scheduler": "wlc",
+                "flags": [], "persistence_s": null, "netmask_bits": 32,
+                "destinations": [
+                    { "address": "10.0.0.1", "port": 8080, "method": "masquerade", "weight": 2, "u_threshold": 9,
+                      "l_threshold": 0 },
+                    { "address": "127.0.0.1", "port": 80, "method": "local", "weight": 1, "u_threshold": 0,
+                      "l_threshold": 0 },
+                ],
+            })
+        );
+        let v6 = found[2]["destinations"].as_array().unwrap();
+        assert_eq!((v6.len(), &v6[0]["address"]), (1, &json!("::1")));
+    }
+
+    #[test]
+    fn a_server_that_has_lost_its_port_is_there_once() {
+        let service = example::web("method: nat, engine: ipvs, servers: [{ address: 10.0.0.1, weight: 3 }]");
+        let mut servers = pool::defined(service.backends.as_ref().unwrap());
+        servers.insert(0, Server::removed(servers[0].address, Some(80)));
+        let found = of(&[[192, 0, 2, 25].into()], &service, &servers);
+        let weights: Vec<u32> = found[0].entry.destinations.iter().map(|server| server.weight).collect();
+        assert_eq!(weights, [3]);
+    }
+
+    #[test]
+    fn a_mark_is_one_virtual_service_for_each_ip_version() {
+        let found = services(
+            "method: direct, fwmark: 7, persistence: 300s, netmask: 255.255.255.0, flags: [sh-port], scheduler: sh, \
+             servers: [{ address: 192.0.2.21 }]",
+        );
+        assert_eq!(found.as_array().unwrap().len(), 2);
+        let (v4, v6) = (&found[0], &found[1]);
+        assert_eq!(
+            (&v4["fwmark"], &v4["netmask_bits"], &v4["persistence_s"]),
+            (&7.into(), &24.into(), &300.into())
+        );
+        assert_eq!((&v4["flags"][0], &v4["destinations"][0]["port"]), (&"sh-port".into(), &0.into()));
+        assert_eq!((&v6["ipv6"], &v6["netmask_bits"]), (&true.into(), &128.into()));
+        assert_eq!(v6["destinations"].as_array().unwrap().len(), 0);
+    }
+}
