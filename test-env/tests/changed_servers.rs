@@ -11,6 +11,9 @@ use socket2::SockRef;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const PORT: u16 = 5300;
+/// The first two real servers, on the clients' segment and behind the directors.
+const ON_LAN: [&str; 2] = ["192.0.2.151", "192.0.2.152"];
+const BEHIND: [&str; 2] = ["10.77.0.151", "10.77.0.152"];
 
 /// Connection whose server has sent its name.
 struct Reader {
@@ -20,11 +23,7 @@ struct Reader {
 }
 
 impl Reader {
-    fn come(client: IpAddr) -> Result<Self> {
-        Self::come_to(client, PORT)
-    }
-
-    fn come_to(client: IpAddr, port: u16) -> Result<Self> {
+    fn come(client: IpAddr, port: u16) -> Result<Self> {
         let vip: IpAddr = if client.is_ipv4() { addr::VIP4.into() } else { addr::VIP6.into() };
         let mut connection = BufReader::new(connect_from(client, SocketAddr::new(vip, port), PATIENCE)?);
         let mut server = String::new();
@@ -46,46 +45,72 @@ fn fetch_all(readers: &mut [Reader], bytes: usize) -> Result<()> {
     Ok(())
 }
 
+/// A service whose checks are quick, with these keys in `backends` and these servers.
+fn service(port: u16, keys: &str, servers: &[&str]) -> String {
+    let servers: String = servers.iter().map(|address| format!("{{ address: \"{address}\" }}, ")).collect();
+    format!(
+        "  - {{ name: to-{port}, ports: [{port}], backends: {{ engine: nft, {keys}, \
+         check: {{ type: tcp, interval: 500ms, timeout: 500ms }}, servers: [{servers}] }} }}\n"
+    )
+}
+
+/// Starts the directors of these services, and machines that serve [`PORT`] and the next port.
+fn start(mut plan: Plan, services: &[String], machines: u8) -> Result<(Lab, Vec<RealServer>, Vec<Server>)> {
+    plan.definition.more = format!("services:\n{}", services.concat());
+    let lab = Lab::build(&plan)?;
+    let plug = if plan.gossip_network { RealServer::start_behind } else { RealServer::start };
+    let machines = (1..=machines).map(|n| plug(&lab, n)).collect::<Result<Vec<_>>>()?;
+    if !plan.gossip_network {
+        machines.iter().try_for_each(RealServer::hold_vips)?;
+    }
+    let serve = |machine: &RealServer| {
+        let everywhere = [addr::VIP4.into(), addr::VIP6.into(), machine.v4(), machine.v6()];
+        [PORT, PORT + 1].map(|port| Server::start(machine.netns(), &machine.name(), &everywhere, port))
+    };
+    let servers = machines.iter().flat_map(serve).collect::<Result<Vec<_>>>()?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    Ok((lab, machines, servers))
+}
+
+/// Connects these clients, again and again until that many servers have some of them.
+fn connect(lab: &Lab, clients: &[IpAddr], port: u16, servers: usize) -> Result<Vec<Reader>> {
+    let mut readers: Vec<Reader> = Vec::new();
+    lab.wait_until("every server to have clients", PATIENCE, || {
+        readers =
+            lab.clients().within(|| clients.iter().map(|client| Reader::come(*client, port)).collect())?;
+        Ok(readers.iter().map(|reader| &reader.server).collect::<BTreeSet<_>>().len() == servers)
+    })?;
+    Ok(readers)
+}
+
+fn drain(lab: &Lab, server: &str, port: u16) -> Result<()> {
+    let drained = lab.host(1).onemac(&["backend", "drain", server, "--service", &format!("to-{port}")])?;
+    ensure!(drained.code == 0, "{drained:?}");
+    Ok(())
+}
+
+/// Waits until a map of a host's table of this family has a connection.
+fn wait_remembered(lab: &Lab, host: usize, family: &str, map: &str) -> Result<()> {
+    let list = || lab.host(host).netns().run("nft", &["list", "map", family, "onemac", map]);
+    lab.wait_until(&format!("a connection in {map} of h{host}"), PATIENCE, || Ok(list()?.contains(" : 0x")))
+        .map(drop)
+}
+
 /// The answers meet a narrow link: the router's error messages must find the server, to which no hash leads any more. Then the
 /// director of the connections dies.
 #[test]
 fn connections_to_a_drained_server_survive_a_narrow_way_and_a_director() -> Result<()> {
-    let mut plan = Plan { narrow_mtu: Some(1300), ..Plan::hosts(2).lease("2s") };
-    let address = |n: u8| format!("{{ address: 192.0.2.15{n} }}, {{ address: \"2001:db8:0:1::2:{n}\" }}, ");
-    plan.definition.more = format!(
-        "services:\n  - {{ name: echo, ports: [{PORT}], backends: {{ engine: nft, method: direct, \
-         check: {{ type: tcp, interval: 500ms, timeout: 500ms }}, servers: [{}] }} }}\n",
-        (1..=3).map(address).collect::<String>()
-    );
-    let lab = Lab::build(&plan)?;
-    let machines = (1..=3).map(|n| RealServer::start(&lab, n)).collect::<Result<Vec<_>>>()?;
-    machines.iter().try_for_each(RealServer::hold_vips)?;
-    let serve = |machine: &RealServer| {
-        let everywhere = [addr::VIP4.into(), addr::VIP6.into(), machine.v4(), machine.v6()];
-        Server::start(machine.netns(), &machine.name(), &everywhere, PORT)
-    };
-    let _servers = machines.iter().map(serve).collect::<Result<Vec<_>>>()?;
-    lab.start_agents()?;
-    lab.wait_settled()?;
-    let clients = || client_v4(30).into_iter().chain(client_v6(30));
-    let mut readers = Vec::new();
-    lab.wait_until("every server to have clients", PATIENCE, || {
-        readers = lab.clients().within(|| clients().map(Reader::come).collect::<Result<Vec<_>>>())?;
-        let servers: BTreeSet<&str> = readers.iter().map(|reader| reader.server.as_str()).collect();
-        Ok(servers.len() == 3)
-    })?;
-
-    for address in [machines[0].v4(), machines[0].v6()] {
-        let drained = lab.host(1).onemac(&["backend", "drain", &address.to_string()])?;
-        ensure!(drained.code == 0, "{drained:?}");
+    let plan = Plan { narrow_mtu: Some(1300), ..Plan::hosts(2).lease("2s") };
+    let v6 = ["2001:db8:0:1::2:1", "2001:db8:0:1::2:2", "2001:db8:0:1::2:3"];
+    let servers = [&ON_LAN[..], &["192.0.2.153"], &v6].concat();
+    let (lab, _machines, _servers) = start(plan, &[service(PORT, "method: direct", &servers)], 3)?;
+    let mut readers = connect(&lab, &[client_v4(30), client_v6(30)].concat(), PORT, 3)?;
+    drain(&lab, ON_LAN[0], PORT)?;
+    drain(&lab, v6[0], PORT)?;
+    for (host, map) in [(1, "inherited4"), (1, "inherited6"), (2, "inherited4"), (2, "inherited6")] {
+        wait_remembered(&lab, host, "netdev", map)?;
     }
-    lab.wait_until("each director to know the other's connections", PATIENCE, || {
-        for (host, map) in [(1, "inherited4"), (1, "inherited6"), (2, "inherited4"), (2, "inherited6")] {
-            let known = lab.host(host).netns().run("nft", &["list", "map", "netdev", "onemac", map])?;
-            ensure!(known.contains(" : 0x"), "h{host}: {known}");
-        }
-        Ok(true)
-    })?;
     fetch_all(&mut readers, 100_000)?;
     lab.host(1).power_off()?;
     lab.wait_settled()?;
@@ -103,33 +128,13 @@ fn connections_to_a_drained_server_survive_a_narrow_way_and_a_director() -> Resu
 /// Clients go on asking, and so does the kernel for the MAC address: no answer must count as silence all the same.
 #[test]
 fn clients_of_a_dead_machine_are_told_with_nat() -> Result<()> {
-    let mut plan = Plan { gossip_network: true, ..Plan::hosts(2).lease("2s") };
-    let service = |port: u16, answers: &str| {
-        format!(
-            "  - {{ name: to-{port}, ports: [{port}], backends: {{ engine: nft, method: nat, {answers}, \
-             check: {{ type: tcp, interval: 500ms, timeout: 500ms }}, servers: [{{ address: 10.77.0.151 }}, \
-             {{ address: 10.77.0.152 }}] }} }}\n"
-        )
-    };
-    let by_gateway = service(PORT, "gateway: { address: 10.77.0.254, interface: eth1 }");
-    plan.definition.more = format!("services:\n{by_gateway}{}", service(PORT + 1, "snat: true"));
-    let lab = Lab::build(&plan)?;
-    let machines = (1..=2).map(|n| RealServer::start_behind(&lab, n)).collect::<Result<Vec<_>>>()?;
-    let serve = |machine: &RealServer| {
-        [PORT, PORT + 1].map(|port| Server::start(machine.netns(), &machine.name(), &[machine.v4()], port))
-    };
-    let _servers = machines.iter().flat_map(serve).collect::<Result<Vec<_>>>()?;
-    lab.start_agents()?;
-    lab.wait_settled()?;
+    let plan = Plan { gossip_network: true, ..Plan::hosts(2).lease("2s") };
+    let by_gateway =
+        service(PORT, "method: nat, gateway: { address: 10.77.0.254, interface: eth1 }", &BEHIND);
+    let (lab, _machines, _servers) =
+        start(plan, &[by_gateway, service(PORT + 1, "method: nat, snat: true", &BEHIND)], 2)?;
     for port in [PORT, PORT + 1] {
-        let mut readers = Vec::new();
-        lab.wait_until("every server to have clients", PATIENCE, || {
-            let come = |client| Reader::come_to(client, port);
-            readers =
-                lab.clients().within(|| client_v4(30).into_iter().map(come).collect::<Result<Vec<_>>>())?;
-            let servers: BTreeSet<&str> = readers.iter().map(|reader| reader.server.as_str()).collect();
-            Ok(servers.len() == 2)
-        })?;
+        let mut readers = connect(&lab, &client_v4(30), port, 2)?;
         lab.switch().netns().ip("link set s2 down")?;
         for reader in &mut readers {
             writeln!(reader.connection.get_mut(), "10")?;
@@ -153,23 +158,10 @@ fn clients_of_a_dead_machine_are_told_with_nat() -> Result<()> {
     };
     wait_backends("all servers to be healthy", &|server| server["healthy"] == true)?;
     lab.host(2).netns().run("nft", &["flush", "map", "inet", "onemac", "inherited4"])?;
-    let mut readers = Vec::new();
-    lab.wait_until("every server to have clients", PATIENCE, || {
-        let come = || client_v4(30).into_iter().map(Reader::come).collect::<Result<Vec<_>>>();
-        readers = lab.clients().within(come)?;
-        let servers: BTreeSet<&str> = readers.iter().map(|reader| reader.server.as_str()).collect();
-        Ok(servers.len() == 2)
-    })?;
-    for port in [PORT, PORT + 1] {
-        let drained = ["backend", "drain", "10.77.0.152", "--service", &format!("to-{port}")];
-        let drained = lab.host(1).onemac(&drained)?;
-        ensure!(drained.code == 0, "{drained:?}");
-    }
+    let mut readers = connect(&lab, &client_v4(30), PORT, 2)?;
+    [PORT, PORT + 1].into_iter().try_for_each(|port| drain(&lab, BEHIND[1], port))?;
     wait_backends("a drained server", &|s| (s["weight"] == 0) == (s["address"] == "10.77.0.152"))?;
-    lab.wait_until("h2 to know of h1's connections", PATIENCE, || {
-        let known = lab.host(2).netns().run("nft", &["list", "map", "inet", "onemac", "inherited4"])?;
-        Ok(known.contains(" : 0x"))
-    })?;
+    wait_remembered(&lab, 2, "inet", "inherited4")?;
     lab.host(1).power_off()?;
     lab.wait_settled()?;
     fetch_all(&mut readers, 10)?;
@@ -184,39 +176,13 @@ fn clients_of_a_dead_machine_are_told_with_nat() -> Result<()> {
 /// The machine lives, and so do its connections, but the operator wants clients to leave a server that fails its check.
 #[test]
 fn clients_of_an_ill_server_are_let_go_where_that_is_wanted() -> Result<()> {
-    let mut plan = Plan::hosts(2).lease("2s");
-    let service = |port: u16, method: &str| {
-        format!(
-            "  - {{ name: to-{port}, ports: [{port}], backends: {{ engine: nft, {method}, inhibit_on_failure: false, \
-             check: {{ type: tcp, interval: 500ms, timeout: 500ms }}, servers: [{{ address: 192.0.2.151 }}, \
-             {{ address: 192.0.2.152 }}] }} }}\n"
-        )
-    };
-    let (direct, nat) = (service(PORT, "method: direct"), service(PORT + 1, "method: nat, snat: true"));
-    plan.definition.more = format!("services:\n{direct}{nat}");
-    let lab = Lab::build(&plan)?;
-    let machines = (1..=2).map(|n| RealServer::start(&lab, n)).collect::<Result<Vec<_>>>()?;
-    machines.iter().try_for_each(RealServer::hold_vips)?;
-    let serve = |machine: &RealServer, port| {
-        Server::start(machine.netns(), &machine.name(), &[addr::VIP4.into(), machine.v4()], port)
-    };
-    let mut servers = Vec::new();
-    for port in [PORT, PORT + 1] {
-        servers.push(machines.iter().map(|machine| serve(machine, port)).collect::<Result<Vec<_>>>()?);
-    }
-    lab.start_agents()?;
-    lab.wait_settled()?;
-    for (port, mut servers) in (PORT..).zip(servers) {
-        let mut readers = Vec::new();
-        lab.wait_until("every server to have clients", PATIENCE, || {
-            let come = |client| Reader::come_to(client, port);
-            readers =
-                lab.clients().within(|| client_v4(30).into_iter().map(come).collect::<Result<Vec<_>>>())?;
-            let servers: BTreeSet<&str> = readers.iter().map(|reader| reader.server.as_str()).collect();
-            Ok(servers.len() == 2)
-        })?;
-        // It accepts nobody any more, and goes on with those that it has.
-        servers.truncate(1);
+    let services = [(PORT, "method: direct"), (PORT + 1, "method: nat, snat: true")]
+        .map(|(port, method)| service(port, &format!("{method}, inhibit_on_failure: false"), &ON_LAN));
+    let (lab, _machines, mut servers) = start(Plan::hosts(2).lease("2s"), &services, 2)?;
+    for port in [PORT + 1, PORT] {
+        let mut readers = connect(&lab, &client_v4(30), port, 2)?;
+        // The second machine accepts nobody at this port any more, and goes on with those that it has.
+        servers.pop();
         for reader in &mut readers {
             let mut told = reader.fetch(10);
             lab.wait_until("the clients of s2 alone to be told", PATIENCE, || {
@@ -236,28 +202,9 @@ fn clients_of_an_ill_server_are_let_go_where_that_is_wanted() -> Result<()> {
 #[test]
 fn half_closed_connections_to_a_drained_server_survive_a_director() -> Result<()> {
     const BYTES: usize = 1_000_000;
-    let mut plan = Plan::hosts(2).lease("2s");
-    plan.definition.more = format!(
-        "services:\n  - {{ name: echo, ports: [{PORT}], backends: {{ engine: nft, method: direct, \
-         check: {{ type: tcp, interval: 500ms, timeout: 500ms }}, servers: [{{ address: 192.0.2.151 }}, \
-         {{ address: 192.0.2.152 }}] }} }}\n"
-    );
-    let lab = Lab::build(&plan)?;
-    let machines = (1..=2).map(|n| RealServer::start(&lab, n)).collect::<Result<Vec<_>>>()?;
-    machines.iter().try_for_each(RealServer::hold_vips)?;
-    let serve = |machine: &RealServer| {
-        Server::start(machine.netns(), &machine.name(), &[addr::VIP4.into(), machine.v4()], PORT)
-    };
-    let _servers = machines.iter().map(serve).collect::<Result<Vec<_>>>()?;
-    lab.start_agents()?;
-    lab.wait_settled()?;
-    let mut readers = Vec::new();
-    lab.wait_until("every server to have clients", PATIENCE, || {
-        let come = || client_v4(40).into_iter().map(Reader::come).collect::<Result<Vec<_>>>();
-        readers = lab.clients().within(come)?;
-        let servers: BTreeSet<&str> = readers.iter().map(|reader| reader.server.as_str()).collect();
-        Ok(servers.len() == 2)
-    })?;
+    let (lab, _machines, _servers) =
+        start(Plan::hosts(2).lease("2s"), &[service(PORT, "method: direct", &ON_LAN)], 2)?;
+    let mut readers = connect(&lab, &client_v4(40), PORT, 2)?;
     for reader in &mut readers {
         let stream = reader.connection.get_mut();
         // Most of the answer waits at the server.
@@ -265,12 +212,8 @@ fn half_closed_connections_to_a_drained_server_survive_a_director() -> Result<()
         writeln!(stream, "{BYTES}")?;
         stream.shutdown(Shutdown::Write)?;
     }
-    let drained = lab.host(1).onemac(&["backend", "drain", "192.0.2.151"])?;
-    ensure!(drained.code == 0, "{drained:?}");
-    lab.wait_until("h2 to know of h1's connections", PATIENCE, || {
-        let known = lab.host(2).netns().run("nft", &["list", "map", "netdev", "onemac", "inherited4"])?;
-        Ok(known.contains(" : 0x"))
-    })?;
+    drain(&lab, ON_LAN[0], PORT)?;
+    wait_remembered(&lab, 2, "netdev", "inherited4")?;
     lab.host(1).power_off()?;
     lab.wait_settled()?;
     for reader in &mut readers {
