@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use onemac_definition::{ConnectionSync, Definition, IpvsTimeouts};
-use onemac_ipvs::table::{self, Destination, Method, Service, Usage};
+use onemac_ipvs::table::{self, Destination, Method, Usage};
 use onemac_ipvs::{Change, Foreign, Ipvs, difference};
 use onemac_rules::sysctl::{Sysctl, forwarding};
 
@@ -286,8 +286,7 @@ impl Engine {
     /// Makes the table as wanted now; returns the changes. Servers that are not wanted any more go when their
     /// connections have ended, so this is to be called again and again.
     fn follow(&mut self, wanted: &Wanted) -> Result<Vec<Change>> {
-        let services: Vec<Service> = wanted.services.iter().map(|service| service.entry.clone()).collect();
-        let present = self.ipvs.table().map_err(Failure::failed)?;
+        let mut present = self.ipvs.table().map_err(Failure::failed)?;
         let all = present.iter().map(|present| present.service.key);
         let foreign: Vec<_> = all.filter(|key| !self.made.own.value.contains(key)).collect();
         self.shared = !foreign.is_empty();
@@ -295,9 +294,15 @@ impl Engine {
         if !hidden.is_empty() {
             return Err(refused(&Foreign(hidden)));
         }
+        let (mut services, mut stranded) = (Vec::new(), false);
+        for service in &wanted.services {
+            let present = present.iter_mut().find(|present| present.service.key == service.entry.key);
+            stranded |= present.as_ref().is_some_and(|present| service.has_stranded_clients(present));
+            services.push(service.next_entry(present));
+        }
         let changes =
             difference(&present, &services, &self.made.own.value).map_err(|foreign| refused(&foreign))?;
-        self.made.sysctls.apply(&settings(wanted))?;
+        self.made.sysctls.apply(&settings(wanted, stranded))?;
         for change in &changes {
             if let Change::AddService(service) = change {
                 self.made.own.value.insert(service.key);
@@ -374,8 +379,8 @@ fn refused(Foreign(keys): &Foreign) -> Failure {
 /// Time after which other directors are told again of a connection that goes on, in seconds.
 const REFRESH_S: u32 = 10;
 
-/// The settings of the kernel's IPVS.
-fn settings(Wanted { services, devices, general }: &Wanted) -> Vec<Sysctl> {
+/// The settings of the kernel's IPVS. `stranded`: persistence holds clients at a server that is unhealthy or removed.
+fn settings(Wanted { services, devices, general }: &Wanted, stranded: bool) -> Vec<Sysctl> {
     let setting = |name: &str, value, reason| Sysctl {
         path: format!("net/ipv4/vs/{name}"),
         value,
@@ -392,8 +397,8 @@ fn settings(Wanted { services, devices, general }: &Wanted) -> Vec<Sysctl> {
     let mut table = vec![
         setting(
             "expire_quiescent_template",
-            1,
-            "a client that persistence holds at a server without weight, ill or drained, gets another one",
+            stranded.into(),
+            "persistent clients leave a server without weight only while an unhealthy or removed one has some",
         ),
         setting(
             "expire_nodest_conn",
@@ -449,7 +454,7 @@ mod tests {
             ]
         );
         let wanted = Wanted { services: wanted, ..Wanted::default() };
-        assert!(settings(&wanted).iter().any(|setting| setting.path.ends_with("sloppy_tcp")));
+        assert!(settings(&wanted, false).iter().any(|setting| setting.path.ends_with("sloppy_tcp")));
     }
 
     #[test]
@@ -470,5 +475,16 @@ mod tests {
             table::Key::Mark { mark: 8, ipv6: false },
         ];
         assert_eq!(hidden(others.into_iter(), &wanted), [ours]);
+    }
+
+    #[test]
+    fn maps_that_fill_up_are_warned_of_until_there_is_room() {
+        let state = Arc::new(Mutex::new(State::Off));
+        let table = Table { run_dir: PathBuf::new(), warnings: Warnings::default(), state };
+        let warned = [79, 80, 75, 69].map(|full_percent| {
+            table.warn_of_full_maps(full_percent);
+            table.warnings.list().len()
+        });
+        assert_eq!(warned, [0, 1, 1, 0]);
     }
 }

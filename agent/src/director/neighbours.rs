@@ -121,7 +121,9 @@ impl Watch {
             let mut entries = table.iter().filter(|one| Some(one.device) == device && one.address == *server);
             entries.any(|one| matches!(one.entry, Entry::Known { fresh: true, .. }))
         };
-        watched.direct.iter().filter(|server| !is_fresh(server)).for_each(|server| ask(*server));
+        let stale = watched.direct.iter().filter(|server| !is_fresh(server));
+        // A silent server gets no clients: without a check, nothing else would show that it has returned.
+        stale.chain(self.heard.silent.difference(&watched.direct)).for_each(|server| ask(*server));
     }
 
     /// The devices by which servers are reached, by index; none for those that are nowhere or on this host itself.

@@ -8,7 +8,7 @@ use onemac_definition::{
     Backends, Definition, Engine, Flag, Keyword, Method, Netmask, PortRange, Protocol, Service, Tunnel,
 };
 use onemac_ipvs::difference;
-use onemac_ipvs::table::{self, Destination, Flags, Key};
+use onemac_ipvs::table::{self, Destination, Flags, Key, Present, Usage};
 use serde::{Serialize, Serializer};
 use serde_json::json;
 
@@ -25,6 +25,10 @@ pub struct VirtualService {
     flags: Vec<Flag>,
     /// With a mark: the packets that get it.
     pub marked: Vec<Marked>,
+    /// Servers that keep their persistent clients even without a weight, by address and port.
+    keeping: BTreeSet<(IpAddr, u16)>,
+    /// Servers whose connections are over.
+    gone: BTreeSet<(IpAddr, u16)>,
 }
 
 /// Packets to some ports of a shared address.
@@ -39,6 +43,45 @@ impl VirtualService {
     /// Whether a hash of the client chooses the server, the same on every director.
     pub fn is_hashed(&self) -> bool {
         matches!(self.entry.scheduler.as_str(), "mh" | "sh")
+    }
+
+    /// The entry that the kernel is to have next, where it has this one. Connections that are over no longer count there.
+    pub fn next_entry(&self, present: Option<&mut Present>) -> table::Service {
+        let mut entry = self.entry.clone();
+        if self.is_hashed() {
+            // The kernel refuses clients whose hash leads to a server without weight, unless it is told to fall back. No server
+            // leaves: it would return at another place in the table, and directors would no longer hash alike.
+            let there = present.iter().flat_map(|present| &present.service.destinations);
+            if there
+                .chain(&entry.destinations)
+                .any(|server| server.weight == 0 || !self.takes_clients(server))
+            {
+                entry.flags = entry.flags.with(Flags::SCHEDULER_1);
+            }
+        } else if entry
+            .destinations
+            .iter()
+            .any(|server| server.weight > 0 && !self.gone.contains(&server.key()))
+        {
+            // The kernel ends the connections of a server that leaves the table: their clients' next segments get a reset.
+            entry.destinations.retain(|server| !self.gone.contains(&server.key()));
+            let there = present.into_iter().flat_map(|it| it.service.destinations.iter().zip(&mut it.usage));
+            there
+                .filter(|(server, _)| self.gone.contains(&server.key()))
+                .for_each(|(_, it)| *it = Usage::default());
+        }
+        entry
+    }
+
+    /// Whether persistence holds clients at a server that is to lose them: one that is unhealthy or removed, not drained.
+    pub fn has_stranded_clients(&self, present: &Present) -> bool {
+        let keeps = |server: &Destination| self.takes_clients(server) || self.keeping.contains(&server.key());
+        let mut there = present.service.destinations.iter().zip(&present.usage);
+        there.any(|(server, usage)| usage.persistent > 0 && !keeps(server))
+    }
+
+    fn takes_clients(&self, server: &Destination) -> bool {
+        self.entry.destinations.iter().any(|wanted| wanted.key() == server.key() && wanted.weight > 0)
     }
 }
 
@@ -61,11 +104,20 @@ pub fn of(vips: &[IpAddr], service: &Service, servers: &[Server]) -> Vec<Virtual
     let Some(backends) = by_ipvs else { return Vec::new() };
     let vips = if service.vips.is_empty() { vips } else { &service.vips };
     let targets = pool::targets(backends, servers);
+    let those = |key: Key, is_it: fn(&&Target) -> bool| {
+        targets
+            .iter()
+            .filter(is_it)
+            .filter_map(|target| Some(destination(target, key, backends)?.key()))
+            .collect()
+    };
     let make = |key: Key| VirtualService {
         service: service.name.clone(),
         entry: entry(key, backends, &targets),
         flags: backends.flags.clone(),
         marked: if backends.fwmark.is_some() { marked(vips, service, key.is_ipv6()) } else { Vec::new() },
+        keeping: those(key, |target| target.keeps_clients),
+        gone: those(key, |target| target.gone),
     };
     if let Some(mark) = backends.fwmark {
         let families = [false, true].into_iter().filter(|v6| vips.iter().any(|vip| vip.is_ipv6() == *v6));
@@ -265,5 +317,46 @@ mod tests {
         assert_eq!((&v4["flags"][0], &v4["destinations"][0]["port"]), (&"sh-port".into(), &0.into()));
         assert_eq!((&v6["ipv6"], &v6["netmask_bits"]), (&true.into(), &128.into()));
         assert_eq!(v6["destinations"].as_array().unwrap().len(), 0);
+    }
+
+    /// A virtual service after a change of its two servers, and the kernel's entry from before, in which both have clients.
+    fn changed(scheduler: &str, change: fn(&mut [Server])) -> (VirtualService, Present) {
+        let servers = "servers: [{ address: 10.0.0.1 }, { address: 10.0.0.2 }]";
+        let service = example::web(&format!("method: nat, engine: ipvs, scheduler: {scheduler}, {servers}"));
+        let mut servers = pool::defined(service.backends.as_ref().unwrap());
+        let one = |servers: &[Server]| of(&[[192, 0, 2, 25].into()], &service, servers).remove(0);
+        let usage = vec![Usage { active: 1, persistent: 1, ..Usage::default() }; 2];
+        let present = Present { service: one(&servers).entry, traffic: table::Traffic::default(), usage };
+        change(&mut servers);
+        (one(&servers), present)
+    }
+
+    fn changes((wanted, mut present): (VirtualService, Present)) -> Vec<String> {
+        let next = wanted.next_entry(Some(&mut present));
+        let changes = difference(&[present], &[next], &[wanted.entry.key].into()).unwrap();
+        changes.iter().map(|change| change.to_string().replace(" -t 192.0.2.25:80", "")).collect()
+    }
+
+    #[test]
+    fn a_dead_server_leaves_the_table_unless_that_changes_a_hash() {
+        let dies = |servers: &mut [Server]| (servers[0].healthy, servers[0].gone) = (false, true);
+        let no_weight = "ipvsadm -e -r 10.0.0.1:80 -m -w 0";
+        assert_eq!(changes(changed("wlc", |servers| servers[0].healthy = false)), [no_weight]);
+        assert_eq!(changes(changed("wlc", dies)), ["ipvsadm -d -r 10.0.0.1:80"]);
+        assert!(changes(changed("wlc", |servers| servers.iter_mut().for_each(|s| s.gone = true))).is_empty());
+        assert_eq!(changes(changed("mh", dies)), ["ipvsadm -E -s mh -b mh-fallback", no_weight]);
+        assert_eq!(changes(changed("sh", dies)), ["ipvsadm -E -s sh -b sh-fallback", no_weight]);
+        assert!(changes(changed("mh", |_| ())).is_empty());
+    }
+
+    #[test]
+    fn a_drain_strands_no_persistent_client() {
+        let strands = |change| {
+            let (wanted, present) = changed("wlc", change);
+            wanted.has_stranded_clients(&present)
+        };
+        assert!(!strands(|servers| servers[0].weight = 0));
+        assert!(strands(|servers| servers[0].healthy = false));
+        assert!(strands(|servers| (servers[0].weight, servers[0].removed) = (0, true)));
     }
 }
