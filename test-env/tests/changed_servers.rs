@@ -2,11 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
-use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpStream};
+use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use onemac_test_env::frames::{Injector, mac};
 use onemac_test_env::{Lab, Plan, RealServer, Server, addr, client_v4, client_v6, connect_from};
+use onemac_testkit::frames::{ACK, ethernet_ip, tcp_packet};
 use socket2::SockRef;
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -221,4 +224,48 @@ fn half_closed_connections_to_a_drained_server_survive_a_director() -> Result<()
         read.with_context(|| format!("the connection of {} to {} broke", reader.client, reader.server))?;
     }
     Ok(())
+}
+
+/// A client sends its first segment again and again, and conntrack would send each to the server that got the first.
+#[test]
+fn clients_that_connect_as_a_server_dies_get_another_one_with_nat() -> Result<()> {
+    let services = [service(PORT, "method: nat, snat: true", &ON_LAN)];
+    let (lab, machines, _servers) = start(Plan::hosts(2).lease("2s"), &services, 2)?;
+    let clients = client_v4(20);
+    connect(&lab, &clients, PORT, 2)?;
+    // The machine still answers ARP, so it is not taken for gone.
+    machines[1]
+        .netns()
+        .run("nft", &["table ip dead { chain in { type filter hook input priority 0; drop; }; }"])?;
+    let come = |client: &IpAddr| lab.clients().within(|| Reader::come(*client, PORT));
+    thread::scope(|scope| {
+        let all: Vec<_> = clients.iter().map(|client| scope.spawn(|| come(client))).collect();
+        all.into_iter().try_for_each(|client| client.join().expect("no panic").map(drop))
+    })
+}
+
+/// The first map of connections is full of others, and then a server is drained.
+#[test]
+fn connections_beyond_the_first_map_survive_a_drain() -> Result<()> {
+    const FIRST_MAP: u32 = 131_072;
+    let services = [service(PORT, "method: direct", &ON_LAN)];
+    let (lab, machines, _servers) = start(Plan::hosts(1).lease("5s"), &services, 2)?;
+    // The other clients do not exist: nobody is to answer them.
+    let deaf =
+        "table ip deaf { chain in { type filter hook input priority 0; ip saddr 198.19.0.0/16 drop; }; }";
+    machines.iter().try_for_each(|machine| machine.netns().run("nft", &[deaf]).map(drop))?;
+    connect(&lab, &client_v4(20), PORT, 2)?;
+    let wire = Injector::open(lab.switch().netns(), &lab.host(1).port())?;
+    for n in 0..FIRST_MAP {
+        let client = (Ipv4Addr::new(198, 19, 0, n as u8), 1024 + (n >> 8) as u16);
+        let packet = tcp_packet(client.into(), (addr::VIP4, PORT).into(), ACK, &[]);
+        let frame = ethernet_ip(mac(addr::CLUSTER_MAC), mac(addr::ROUTER_MAC), &packet);
+        // A connection is remembered for long from its second segment on.
+        (0..2).try_for_each(|_| wire.send(&frame))?;
+    }
+    let mut readers = connect(&lab, &client_v4(60), PORT, 2)?;
+    wait_remembered(&lab, 1, "netdev", "more_connections4")?;
+    drain(&lab, ON_LAN[0], PORT)?;
+    connect(&lab, &client_v4(60), PORT, 1)?;
+    fetch_all(&mut readers, 10)
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -496,6 +497,24 @@ fn what_cannot_be_forwarded_is_refused_before_anything_is_made() -> Result<()> {
     let host: SocketAddr = format!("{}:1", lab.host(1).v4()).parse()?;
     let own: IpAddr = host.ip();
     refused(&format!("method: direct, engine: ipvs, {}", servers(&own.to_string())), "address: local")
+}
+
+#[test]
+fn what_would_leave_clients_without_an_answer_is_told_before_the_start() -> Result<()> {
+    let mut plan = Plan::hosts(1);
+    plan.definition.more =
+        "services:\n  - { name: web, ports: [80], backends: { method: direct, scheduler: wlc, \
+                            servers: [{ address: 192.0.2.151 }] } }\n"
+            .into();
+    let lab = Lab::build(&plan)?;
+    let file = lab.host(1).definition_path().display().to_string();
+    let checked = Command::new(lab.host(1).program()?).args(["check", &file]).output()?;
+    let notes = String::from_utf8_lossy(&checked.stderr);
+    ensure!(notes.contains(&format!("clients of {} get no answer", addr::VIP6)), "{notes}");
+    let examined = lab.host(1).onemac(&["doctor", &file, "--host", "h1"])?;
+    let misses_ipvs = examined.code == 1 && examined.stdout.contains("the kernel has no IPVS");
+    ensure!(misses_ipvs != std::fs::exists("/proc/net/ip_vs")?, "{examined:?}");
+    Ok(())
 }
 
 #[test]

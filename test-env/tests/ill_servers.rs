@@ -163,6 +163,73 @@ fn a_server_that_was_left_with_the_network_s_own_gateway_gets_no_clients() -> Re
     wait_served_by(&lab, 80, &["s1", "s2"])
 }
 
+/// Two directors and two servers; `web` has these keys beside `backends`, and these in it.
+fn with_keys(of_service: &str, of_backends: &str) -> Result<(Lab, Vec<RealServer>)> {
+    let mut plan = Plan::hosts(2).lease("2s");
+    plan.definition.more = format!(
+        "services:\n  - {{ name: web, ports: [80], {of_service} backends: {{ method: nat, snat: true, {of_backends} \
+         check: {{ type: http, interval: 500ms, timeout: 500ms }}, \
+         servers: [{{ address: 192.0.2.151 }}, {{ address: 192.0.2.152 }}] }} }}\n"
+    );
+    let lab = Lab::build(&plan)?;
+    let servers = (1..=3).map(|n| RealServer::start(&lab, n)).collect::<Result<Vec<_>>>()?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    wait_ill(&lab, &[], || Ok(()))?;
+    Ok((lab, servers))
+}
+
+#[test]
+fn operators_are_told_when_no_server_is_left() -> Result<()> {
+    for (sorry, who) in
+        [("sorry: { address: 192.0.2.153 },", "the sorry server 192.0.2.153"), ("", "all of them")]
+    {
+        let (lab, mut servers) = with_keys("", sorry)?;
+        servers[..2].iter_mut().try_for_each(RealServer::stop_web)?;
+        let told = format!("new clients go to {who}");
+        for (command, code, words) in [
+            (&["status", "--check"][..], Some(1), told.as_str()),
+            (&["status"], None, &told),
+            (&["backend", "list"], None, &told),
+            (&["events"], None, &told),
+            (&["metrics"], None, "onemac_backends_failed{cluster=\"lab\",service=\"web\"} 1"),
+        ] {
+            lab.wait_until(&format!("{command:?} to say so"), PATIENCE, || {
+                let ended = lab.host(1).onemac(command)?;
+                let says = ended.stdout.contains(words) || ended.stderr.contains(words);
+                ensure!(says && code.is_none_or(|code| code == ended.code), "{ended:?}");
+                Ok(true)
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// As keepalived's `track_script`. The script runs in each director's namespace, and fails where a device `unfit` is.
+#[test]
+fn a_director_whose_own_check_fails_has_no_slices() -> Result<()> {
+    let check =
+        "check: { type: exec, command: [/bin/sh, -c, \"! grep -q unfit /proc/net/dev\"], interval: 1s },";
+    let (lab, mut servers) = with_keys(check, "")?;
+    let wait_owned = |wanted: u64| {
+        lab.wait_until(&format!("h1 to have {wanted} slices"), PATIENCE, || {
+            let status = lab.host(1).status()?;
+            let mut services = status["services"].as_array().context("no services")?.iter();
+            Ok(services.any(|service| service["name"] == "web" && service["owned"] == wanted))
+        })
+    };
+    wait_owned(512)?;
+    lab.host(1).netns().ip("link add unfit type bridge")?;
+    wait_owned(0)?;
+    // News of real servers do not make it fit.
+    servers[1].stop_web()?;
+    wait_ill(&lab, &[&servers[1]], || Ok(()))?;
+    wait_served_by(&lab, 80, &["s1"])?;
+    wait_owned(0)?;
+    lab.host(1).netns().ip("link del unfit")?;
+    wait_owned(512).map(drop)
+}
+
 /// In the virtual machine the script asks the same of keepalived, with the file that is imported here.
 #[test]
 fn an_imported_definition_forwards_as_keepalived_did() -> Result<()> {

@@ -11,10 +11,10 @@ use serde_json::Value;
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Returns the server that answers each of these clients: all ask at once.
-fn answered(lab: &Lab, clients: &[IpAddr]) -> Result<Vec<String>> {
+fn answered(lab: &Lab, clients: &[IpAddr], port: u16) -> Result<Vec<String>> {
     let ask = |client: &IpAddr| {
         let vip = if client.is_ipv4() { addr::VIP4.to_string() } else { format!("[{}]", addr::VIP6) };
-        format!("curl -sS --max-time 20 --interface {client} http://{vip}/ && echo\n")
+        format!("curl -sS --max-time 20 --interface {client} http://{vip}:{port}/ && echo\n")
     };
     let script: String = clients.iter().map(ask).collect();
     let answers = lab.clients().run("sh", &["-ec", &script])?;
@@ -44,7 +44,7 @@ fn wait_servers(lab: &Lab, healthy: usize, weighted: usize) -> Result<()> {
 fn clients_stay(method: &str) -> Result<()> {
     let mut plan = Plan::hosts(2).lease("2s");
     plan.definition.more = format!(
-        "services:\n  - name: web\n    ports: [80]\n    backends:\n      engine: nft\n      method: {method}\n      scheduler: rr\n\
+        "services:\n  - name: web\n    ports: [80, 8080]\n    backends:\n      engine: nft\n      method: {method}\n      scheduler: rr\n\
          \x20     persistence: 300s\n      check: {{ type: http, interval: 500ms, timeout: 500ms }}\n      servers:\n{}",
         (1..=3)
             .map(|n| format!(
@@ -62,7 +62,7 @@ fn clients_stay(method: &str) -> Result<()> {
     lab.wait_settled()?;
     wait_servers(&lab, 4, 6)?;
     let clients: Vec<IpAddr> = client_v4(30).into_iter().chain(client_v6(30)).collect();
-    let before = answered(&lab, &clients)?;
+    let before = answered(&lab, &clients, 80)?;
     ensure!(before.len() == clients.len() && !before.contains(&"s2".into()), "{before:?}");
 
     servers[1].start_web()?;
@@ -83,15 +83,20 @@ fn clients_stay(method: &str) -> Result<()> {
     // The kernels' rules follow the directors' decisions.
     lab.wait_until("new clients to leave the drained server alone", PATIENCE, || {
         let new: Vec<IpAddr> = client_v4(60).split_off(30);
-        Ok(!answered(&lab, &new)?.contains(&"s3".into()))
+        Ok(!answered(&lab, &new, 80)?.contains(&"s3".into()))
     })?;
-    let after = answered(&lab, &clients)?;
+    let after = answered(&lab, &clients, 80)?;
     ensure!(after == before, "clients have other servers:\n{before:?}\n{after:?}");
+    let at_other_port = answered(&lab, &clients, 8080)?;
+    ensure!(
+        at_other_port == before,
+        "clients have other servers at another port:\n{before:?}\n{at_other_port:?}"
+    );
 
     // Clients of a dead server are released.
     servers[2].stop_web()?;
     wait_servers(&lab, 6, 6)?;
-    lab.wait_until("other servers", PATIENCE, || Ok(!answered(&lab, &clients)?.contains(&"s3".into())))?;
+    lab.wait_until("other servers", PATIENCE, || Ok(!answered(&lab, &clients, 80)?.contains(&"s3".into())))?;
     Ok(())
 }
 
