@@ -28,6 +28,9 @@ const BEGUN_HERE: &str = "begun_here";
 /// The same where other hosts serve too: connections that this host has with them stay there.
 const NEW_HERE: &str = "new_here";
 
+/// The end of a frame's destination. Packets of own programs have no frame yet, and nft reads the whole field only on the way in.
+const FRAME_FOR: RawField = RawField { base: Base::Link, offset: 2, len: 4 };
+
 const TCP: Key = Key::Named(6, "tcp");
 const WITHOUT_CONNECTION: [Key; 3] =
     [Key::Named(17, "udp"), Key::Named(1, "icmp"), Key::Named(58, "ipv6-icmp")];
@@ -120,6 +123,12 @@ impl Plan<'_> {
 
     pub(super) fn own_programs(&self) -> Vec<Chain> {
         let (mut first, mut asked, mut chains) = (Vec::new(), Vec::new(), Vec::new());
+        let to_this_host = Value::Raw(self.wanted.device_mac.0[2..].to_vec());
+        asked.push(rule(
+            "A client's packet that IPVS sends on, still in the frame in which it came: a mark would bring it back here.",
+            "forwarded by IPVS",
+            vec![Statement::Compare(Expr::Raw(FRAME_FOR), Op::Eq, to_this_host), accept()],
+        ));
         if self.cuts() {
             let is_agent = Statement::Compare(Expr::Mark, Op::Eq, Value::Number(HERE));
             let why = "The agent sends such a packet with each renewal of the lease.";
