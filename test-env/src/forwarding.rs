@@ -1,6 +1,8 @@
 //! Cost of forwarding a packet. A frame that is put on a host's cable is received, forwarded and dropped at a cable's end within
 //! the system call that sends it, so the figure is the processor time of the sending thread.
 
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -56,11 +58,65 @@ impl Kind {
 
     /// Cost of a frame in nanoseconds: the other end of the cable receives, forwards and drops it in the same system call.
     fn time(&self, count: usize) -> Result<f64> {
-        let clock = || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from);
-        let start = clock()?;
-        self.frames.iter().cycle().take(count).try_for_each(|frame| self.wire.send(frame))?;
-        Ok((clock()? - start).as_nanos() as f64 / count as f64)
+        let mut frames = self.frames.iter().cycle();
+        time_each(count, || self.wire.send(frames.next().context("no frames")?))
     }
+}
+
+/// Processor time of this thread for each of `count` steps, in nanoseconds.
+fn time_each(count: usize, mut step: impl FnMut() -> Result<()>) -> Result<f64> {
+    let clock = || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from);
+    let start = clock()?;
+    (0..count).try_for_each(|_| step())?;
+    Ok((clock()? - start).as_nanos() as f64 / count as f64)
+}
+
+/// Costs of TCP by one way to a server, in nanoseconds, for each turn. They include client, server, router and switch.
+#[derive(Clone, Debug, Default)]
+pub struct Requests {
+    /// A request on a connection that is open.
+    pub open: Vec<f64>,
+    /// A new connection with one request.
+    pub new: Vec<f64>,
+}
+
+/// Takes `rounds` turns of each way, an address and the listener to which it leads, with `count` connections in each turn. One
+/// thread is both the client and the server.
+///
+/// # Errors
+/// When a way does not lead to its listener.
+pub fn time_requests(
+    clients: &Netns,
+    ways: &[(SocketAddr, &TcpListener)],
+    rounds: usize,
+    count: usize,
+) -> Result<Vec<Requests>> {
+    let connect = |(at, listener): (SocketAddr, &TcpListener)| -> Result<_> {
+        let client =
+            TcpStream::connect_timeout(&at, PATIENCE).with_context(|| format!("no connection to {at}"))?;
+        Ok((listener.accept()?.0, client))
+    };
+    let ask = |(server, client): &mut (TcpStream, TcpStream)| -> Result<()> {
+        let (mut request, mut answer) = ([0; 100], [0; 1000]);
+        client.write_all(&request)?;
+        server.read_exact(&mut request)?;
+        server.write_all(&answer)?;
+        Ok(client.read_exact(&mut answer)?)
+    };
+    clients.within(|| {
+        stay_on_one_processor()?;
+        let mut all = vec![Requests::default(); ways.len()];
+        for round in 0..rounds {
+            progress::part("round", round + 1, rounds);
+            // Each round begins with another way.
+            for way in (0..ways.len()).map(|turn| (turn + round) % ways.len()) {
+                let mut open = connect(ways[way])?;
+                all[way].open.push(time_each(5 * count, || ask(&mut open))?);
+                all[way].new.push(time_each(count, || ask(&mut connect(ways[way])?))?);
+            }
+        }
+        Ok(all)
+    })
 }
 
 /// Makes the ends, and a cable that leads from port `bare0` to an end `bare`.

@@ -16,6 +16,8 @@ use onemac_testkit::{progress, say};
 use serde::Serialize;
 
 const SERVERS: u8 = 3;
+/// With changes, the definition has one more server, which dies; the one after that is added.
+const DYING: u8 = SERVERS + 1;
 /// The ports of [`numbered`] and of [`EchoServer`].
 const PORTS: [(&str, u16); 2] = [("udp", 7007), ("tcp", 7008)];
 /// Each client asks every 10 ms: an outage is measured to within that.
@@ -96,8 +98,10 @@ struct Figures {
 
 #[derive(Serialize)]
 struct Cut {
-    /// Connections that broke, or still had no answer after [`LIVES`].
+    /// Connections that broke, or still had no answer after [`LIVES`], without those of a dead server.
     lost: usize,
+    /// Connections of the server that has died.
+    of_dead_server: usize,
     /// Clients that had no answer for longer than [`NOTICED`].
     noticed: usize,
     /// Longest time without an answer of any client that sends new queries all the time.
@@ -106,7 +110,7 @@ struct Cut {
     waited_ms: u128,
 }
 
-/// Two directors, one of which loses its power, by onemac and by keepalived; `direct` must not lose a connection.
+/// Two directors, one of which loses its power, by onemac and by keepalived; only `snat` may lose connections.
 #[derive(Parser)]
 #[command(name = "test-env/bench/failover")]
 struct Options {
@@ -126,12 +130,19 @@ struct Options {
     /// One cut of each kind with 60 connections, nothing judged.
     #[arg(long)]
     quick: bool,
-    /// Operators weigh, drain and remove servers in the last second before the cut; not with keepalived.
+    /// In the last two seconds before the cut, servers are weighed, drained, added and removed, and one dies; not with keepalived.
     #[arg(long)]
     changes: bool,
     /// Figures as JSON.
     #[arg(long)]
     json: bool,
+}
+
+impl Options {
+    /// Number of servers in the definition.
+    fn defined(&self) -> u8 {
+        if self.changes { DYING } else { SERVERS }
+    }
 }
 
 fn main() -> Result<()> {
@@ -142,8 +153,9 @@ fn main() -> Result<()> {
     let _line = progress::show();
     if !options.json {
         say!(
-            "two directors, {SERVERS} real servers, {} connections; one director loses its power: medians of {}, worst \
+            "two directors, {} real servers, {} connections; one director loses its power: medians of {}, worst \
              in brackets\n{:<21}{:<36}{:>14}{:>16}{:>20}{:>22}",
+            options.defined(),
             options.connections,
             options.runs,
             "",
@@ -174,11 +186,7 @@ fn main() -> Result<()> {
                 false => say!("{}", figures.row()),
             }
             let lost: usize = figures.cuts.iter().map(|cut| cut.lost).sum();
-            if !matches!(
-                (way, directors),
-                (Way::Gateway | Way::Masqueraded, _) | (_, Directors::Keepalived(_))
-            ) && lost > 0
-            {
+            if lost > 0 && way != Way::Masqueraded && matches!(directors, Directors::Onemac { .. }) {
                 missed.push(format!("{called}, {}: {lost} connections lost", figures.directors));
             }
         }
@@ -210,8 +218,12 @@ impl Figures {
         };
         let count = |(median, worst)| format!("{median} ({worst})");
         let time = |(median, worst)| format!("{:.2} s ({:.2})", median as f64 / 1e3, worst as f64 / 1e3);
+        let of_dead_server = match of(&|cut| cut.of_dead_server as u128) {
+            (_, 0) => String::new(),
+            some => format!("; the dead server had {}", count(some)),
+        };
         format!(
-            "{:<21}{:<36}{:>14}{:>16}{:>20}{:>22}",
+            "{:<21}{:<36}{:>14}{:>16}{:>20}{:>22}{of_dead_server}",
             self.way,
             self.directors,
             count(of(&|cut| cut.lost as u128)),
@@ -225,13 +237,14 @@ impl Figures {
 /// Measures one power cut, in a lab of its own: both directors are as new.
 fn cut(options: &Options, way: Way, directors: Directors) -> Result<Cut> {
     let (engine, connections) = (options.engine, options.connections);
-    let lab = Lab::build(&plan(engine, way, directors))?;
+    let lab = Lab::build(&plan(engine, way, directors, options.defined()))?;
     let by_themselves = matches!(way, Way::Direct | Way::Tunnel);
     let server = |number| match by_themselves {
         true => RealServer::start(&lab, number),
         false => RealServer::start_behind(&lab, number),
     };
-    let servers = (1..=SERVERS).map(server).collect::<Result<Vec<_>>>()?;
+    let servers =
+        (1..=options.defined() + u8::from(options.changes)).map(server).collect::<Result<Vec<_>>>()?;
     let mut answering = Vec::new();
     for (number, server) in (1..).zip(&servers) {
         let mut addresses = vec![server.v4()];
@@ -292,22 +305,25 @@ fn cut(options: &Options, way: Way, directors: Directors) -> Result<Cut> {
     let _ = poll_until(2 * LIVES, || {
         Ok(crowd.connections().iter().all(|one| one.ended.is_some() || one.waits < NOTICED))
     });
-    let (report, waited) = (crowd.report(), crowd.take_longest_gap());
+    let (of_dead_server, others): (Vec<_>, Vec<_>) =
+        crowd.connections().into_iter().partition(|one| one.host == Some(DYING));
     let silences = asking.stop()?.silences(cut, healed, NOTICED);
     let mut noticed: Vec<_> = silences.iter().map(|(silence, _)| silence.client).collect();
     noticed.sort_unstable();
     noticed.dedup();
     Ok(Cut {
-        lost: report.lost() + report.stalled,
+        lost: others.iter().filter(|one| one.ended.is_some() || one.waits > LIVES).count(),
+        of_dead_server: of_dead_server.len(),
         noticed: noticed.len(),
         outage_ms: silences.iter().map(|(silence, _)| silence.length.as_millis()).max().unwrap_or_default(),
-        waited_ms: waited.as_millis(),
+        waited_ms: crowd.take_longest_gap().as_millis(),
     })
 }
 
-/// Changes the servers of the connections that last, by either director.
+/// Changes the servers of the connections that last, by either director; then a server loses its cable.
 fn change(lab: &Lab, servers: &[RealServer]) -> Result<()> {
-    let changes = [(1, "weight", 0, Some("5")), (2, "drain", 1, None), (1, "remove", 2, None)];
+    let changes =
+        [(1, "weight", 0, Some("5")), (2, "drain", 1, None), (2, "add", 4, None), (1, "remove", 2, None)];
     for (host, command, server, weight) in changes {
         let server = servers[server].v4().to_string();
         let arguments = [&["backend", command, &server][..], weight.as_slice(), &["--service", "lasting"]];
@@ -315,10 +331,12 @@ fn change(lab: &Lab, servers: &[RealServer]) -> Result<()> {
         ensure!(done.code == 0, "{done:?}");
         sleep(BETWEEN);
     }
+    lab.switch().netns().ip(&format!("link set s{DYING} down"))?;
+    sleep(BETWEEN);
     Ok(())
 }
 
-fn plan(engine: Engine, way: Way, directors: Directors) -> Plan {
+fn plan(engine: Engine, way: Way, directors: Directors, servers: u8) -> Plan {
     let mut plan = Plan { gossip_network: way != Way::Direct || engine == Engine::Ipvs, ..Plan::hosts(2) };
     let mut by = "mh";
     if let Directors::Onemac { heartbeat, lease, scheduler, sync } = directors {
@@ -337,7 +355,7 @@ fn plan(engine: Engine, way: Way, directors: Directors) -> Plan {
         Way::Masqueraded => ("method: nat, snat: true", "10.77.0"),
     };
     let servers: Vec<String> =
-        (1..=SERVERS).map(|number| format!("{{ address: {network}.{} }}", 150 + number)).collect();
+        (1..=servers).map(|number| format!("{{ address: {network}.{} }}", 150 + number)).collect();
     let service = |name: &str, port: u16, protocol: &str| {
         format!(
             "  - {{ name: {name}, ports: [{port}], protocols: [{protocol}], backends: {{ engine: {}, scheduler: {by}, \

@@ -1,14 +1,14 @@
 //! Costs of forwarding a packet: by its MAC address alone, and by translating it. One agent with its own rules, real servers and
-//! open connections; the frames are made.
+//! open connections; the frames are made. Then whole requests, beside a straight connection and rules by hand.
 //!
 //! Run by hand through `test-env/bench/forward`.
 
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Parser;
-use onemac_test_env::forwarding::{End, Kind, make_ends, take_turns};
+use onemac_test_env::forwarding::{End, Kind, make_ends, take_turns, time_requests};
 use onemac_test_env::frames::mac;
 use onemac_test_env::{Lab, Plan, RealServer, Server, addr, client_v4, connect_from, median};
 use onemac_testkit::frames::{ACK, ethernet_ip, tcp_packet, udp_packet};
@@ -21,8 +21,10 @@ const GOAL: f64 = 0.7;
 /// Port of the service with each method.
 const DIRECT: u16 = 5300;
 const NAT: u16 = 5301;
+/// Address of the director whose rules are written by hand.
+const BY_HAND: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 60);
 
-/// Nanoseconds for a forwarded packet with `direct` and with `nat`, and their ratio; goal 0.7.
+/// Nanoseconds for a forwarded packet with `direct` and with `nat`, and their ratio, goal 0.7; and the speed of requests.
 #[derive(Parser)]
 #[command(name = "test-env/bench/forward")]
 struct Options {
@@ -33,6 +35,9 @@ struct Options {
     /// Frames in one turn.
     #[arg(long, value_name = "N", default_value_t = 20_000, default_value_if("quick", "true", "2000"))]
     frames: usize,
+    /// New connections in one turn of requests.
+    #[arg(long, value_name = "N", default_value_t = 200, default_value_if("quick", "true", "20"))]
+    connections: usize,
     /// Working order only, nothing judged.
     #[arg(long)]
     quick: bool,
@@ -41,7 +46,67 @@ struct Options {
 fn main() -> Result<()> {
     let options = Options::parse();
     let _line = progress::show();
-    let lab = Lab::build(&plan())?;
+    requests(&options)?;
+    packets(&options)
+}
+
+/// Requests a second by each way, as a part of those by a straight connection.
+fn requests(options: &Options) -> Result<()> {
+    let lab = Lab::build(&plan("method: nat, snat: true", "192.0.2.151", ""))?;
+    let (server, by_hand) = (RealServer::start(&lab, 1)?, RealServer::start(&lab, 2)?);
+    server.hold_vips()?;
+    server.netns().ip(&format!("addr add {BY_HAND}/32 dev lo"))?;
+    forward_by_hand(&by_hand, &server)?;
+    // A switch copies flooded frames at no cost to anybody; this one would charge the thread for each.
+    for port in ["lan", "s1", "s2"] {
+        lab.switch().netns().ip(&format!("link set {port} type bridge_slave flood off"))?;
+    }
+    let listen = |port| server.netns().within(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?));
+    let (direct, nat) = (listen(DIRECT)?, listen(NAT)?);
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    let ways = [
+        ("straight", (server.v4(), DIRECT).into(), &direct),
+        ("direct, by hand", (BY_HAND, DIRECT).into(), &direct),
+        ("direct, onemac", (addr::VIP4, DIRECT).into(), &direct),
+        ("nat with snat, by hand", (BY_HAND, NAT).into(), &nat),
+        ("nat with snat, onemac", (addr::VIP4, NAT).into(), &nat),
+    ];
+    let ends = ways.map(|(_, at, listener)| (at, listener));
+    let all = time_requests(lab.clients(), &ends, options.rounds.into(), options.connections)?;
+    say!("{:<28}{:>24}{:>24}", "ns, and speed of straight", "a request", "a new connection");
+    let told = |ns: &[f64], straight: &[f64]| {
+        let speed = median(straight.iter().zip(ns).map(|(straight, ns)| straight / ns).collect());
+        format!("{:.0}  {speed:.2}", median(ns.to_vec()))
+    };
+    for ((name, ..), way) in ways.iter().zip(&all) {
+        say!("{name:<28}{:>24}{:>24}", told(&way.open, &all[0].open), told(&way.new, &all[0].new));
+    }
+    Ok(())
+}
+
+/// Makes a machine a director with the fewest rules that forward: one server, no slices, no lease, and with `direct` no memory.
+fn forward_by_hand(director: &RealServer, server: &RealServer) -> Result<()> {
+    let (own, mac, to) = (director.mac(), server.mac(), server.v4());
+    let rules = format!(
+        "table netdev by_hand {{
+            chain in {{ type filter hook ingress device eth0 priority 0;
+                ip daddr {BY_HAND} tcp dport {DIRECT} ether daddr set {mac} ether saddr set {own} fwd to eth0; }}
+        }}
+        table ip by_hand {{
+            chain in {{ type nat hook prerouting priority dstnat; ip daddr {BY_HAND} tcp dport {NAT} dnat to {to}; }}
+            chain out {{ type nat hook postrouting priority srcnat; ct status dnat masquerade; }}
+        }}"
+    );
+    director.netns().ip(&format!("addr add {BY_HAND}/32 dev eth0"))?;
+    director.netns().sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv4.conf.all.rp_filter", "2")])?;
+    director.netns().run("nft", &[&rules]).map(drop)
+}
+
+/// Costs of single packets by each method.
+fn packets(options: &Options) -> Result<()> {
+    let gateway = "method: nat, gateway: { address: 10.77.0.254, interface: eth1 }";
+    let lab = Lab::build(&plan(gateway, "10.77.0.152", "check: { type: tcp },"))?;
     let servers = [RealServer::start(&lab, 1)?, RealServer::start_behind(&lab, 2)?];
     servers[0].hold_vips()?;
     let _direct = Server::start(servers[0].netns(), "s1", &[addr::VIP4.into(), servers[0].v4()], DIRECT)?;
@@ -91,20 +156,20 @@ fn tell(kinds: &[Kind; 5], quick: bool) -> Result<()> {
     Ok(())
 }
 
-fn plan() -> Plan {
+/// One director with a service of each method; `nat` has the keys of the second, and `behind` is its server.
+fn plan(nat: &str, behind: &str, check: &str) -> Plan {
     let mut plan = Plan { gossip_network: true, ..Plan::hosts(1).lease("2s") };
     plan.definition.vips = vec![addr::VIP4.into()];
     let service = |name: &str, port: u16, method: &str, server: &str| {
         format!(
             "  - {{ name: {name}, ports: [{port}], protocols: [udp, tcp], backends: {{ engine: nft, {method}, \
-             check: {{ type: tcp }}, servers: [{{ address: {server} }}] }} }}\n"
+             {check} servers: [{{ address: {server} }}] }} }}\n"
         )
     };
-    let gateway = "method: nat, gateway: { address: 10.77.0.254, interface: eth1 }";
     plan.definition.more = format!(
         "services:\n{}{}",
         service("direct", DIRECT, "method: direct", "192.0.2.151"),
-        service("nat", NAT, gateway, "10.77.0.152")
+        service("nat", NAT, nat, behind)
     );
     plan
 }
