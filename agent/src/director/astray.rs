@@ -1,6 +1,6 @@
 //! Connections and persistent clients whose real server is not that of their slot, because they began before servers or
-//! weights changed. The other directors are told of them, so that they forward them to the right server when they take
-//! over their slices.
+//! weights changed, or will not be when all servers are healthy. The other directors are told of them, so that they forward
+//! them to the right server when they take over their slices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -40,33 +40,41 @@ pub struct Slots<'a> {
     /// The seed of the kernel's hash for slices.
     pub seed: u32,
     pub forwards: &'a [Forward],
+    /// The same when all servers are healthy, which may be between this director's death and a client's next packet.
+    pub coming: &'a [Forward],
     /// Services whose slots for IPv6 have changed recently. The whole address of their connections' clients is not known.
     pub changed: &'a BTreeSet<String>,
 }
 
 impl Slots<'_> {
-    fn server_of(&self, service: &Service, client: IpAddr, port: u16) -> Option<u32> {
-        let forward = self.forwards.iter().find(|forward| forward.service == service.name)?;
+    /// Whether the present or the coming slots lead a client to another server than this one.
+    fn lead_elsewhere(&self, service: &Service, (client, port): End, server: u32) -> bool {
         let port = Some(port).filter(|_| !service.ports.is_empty());
-        let slots = if client.is_ipv4() { &forward.slots4 } else { &forward.slots6 };
-        // The rules hash servers with another seed than slices.
-        let slot = forward.by.slice_of(client, port, FORWARD_SLOTS, !self.seed);
-        let server = forward.servers.get(usize::from(*slots.get(slot as usize)?))?;
-        Some(server.id)
+        self.of(service).any(|forward| {
+            let slots = if client.is_ipv4() { &forward.slots4 } else { &forward.slots6 };
+            // The rules hash servers with another seed than slices.
+            let slot = forward.by.slice_of(client, port, FORWARD_SLOTS, !self.seed);
+            let found = slots.get(slot as usize).and_then(|place| forward.servers.get(usize::from(*place)));
+            found.is_some_and(|found| found.id != server)
+        })
+    }
+
+    fn of(&self, service: &Service) -> impl Iterator<Item = &Forward> {
+        self.forwards.iter().chain(self.coming).filter(|forward| forward.service == service.name)
     }
 
     /// Whether the slots lead a connection of this service to another server than it has.
     pub fn leads_astray(&self, service: &Service, kept: &KeptConnection) -> bool {
-        let is_whole = kept.client.0.is_ipv4() || !kept.at.0.is_unspecified();
-        match is_whole {
-            true => self.server_of(service, kept.client.0, kept.client.1).is_some_and(|id| id != kept.server),
-            false => self.changed.contains(&service.name),
+        if kept.client.0.is_ipv4() || !kept.at.0.is_unspecified() {
+            return self.lead_elsewhere(service, kept.client, kept.server);
         }
+        let mut slots = self.of(service).map(|forward| &forward.slots6);
+        self.changed.contains(&service.name) || slots.next() != slots.next()
     }
 
     /// The same of a client that stays with its server.
     pub fn leads_client_astray(&self, service: &Service, kept: &KeptClient) -> bool {
-        self.server_of(service, kept.client, 0).is_some_and(|id| id != kept.server)
+        self.lead_elsewhere(service, (kept.client, 0), kept.server)
     }
 }
 
@@ -114,8 +122,8 @@ impl Astray {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::director::example::forwarding;
     use crate::director::forwards::{self, Hosts, Neighbours};
+    use crate::director::{example, pool};
 
     fn connection(port: u16, server: u32) -> KeptConnection {
         KeptConnection { client: ([198, 51, 100, 7].into(), port), at: ([192, 0, 2, 25].into(), 80), server }
@@ -124,14 +132,32 @@ mod tests {
     /// The other directors find the rest by the slots, which are the same there.
     #[test]
     fn only_what_the_slots_do_not_find_is_astray() {
-        let definition = forwarding("method: nat, servers: [{ address: 10.0.0.1 }, { address: 10.0.0.2 }]");
+        let definition =
+            example::forwarding("method: nat, servers: [{ address: 10.0.0.1 }, { address: 10.0.0.2 }]");
         let hosts = Hosts::new(&definition, &definition.hosts[0]);
         let forwards = forwards::initial(&definition, &hosts, &Neighbours::new());
-        let slots = Slots { seed: 7, forwards: &forwards, changed: &BTreeSet::new() };
+        let slots = Slots { seed: 7, forwards: &forwards, coming: &forwards, changed: &BTreeSet::new() };
         let ids = forwards[0].servers.iter().map(|server| server.id);
         let astray =
             ids.filter(|id| slots.leads_astray(&definition.services[0], &connection(4000, *id))).count();
         assert_eq!(astray, 1);
+    }
+
+    /// A server that is not healthy yet will get some of the slots, and the director that takes over may not wait for that.
+    #[test]
+    fn what_a_coming_server_will_lead_astray_is_told_before() {
+        let web = example::web(
+            "method: nat, scheduler: rr, servers: [{ address: 10.0.0.1 }, { address: 10.0.0.2 }]",
+        );
+        let backends = web.backends.as_ref().unwrap();
+        let mut servers = pool::defined(backends);
+        let coming = Vec::from_iter(forwards::coming(&web, &servers));
+        servers[1].healthy = false;
+        let targets = pool::targets(backends, &servers);
+        let now = Vec::from_iter(forwards::forward(&web, &targets, &Hosts::default(), &Neighbours::new()));
+        let slots = Slots { seed: 7, forwards: &now, coming: &coming, changed: &BTreeSet::new() };
+        let told = (0..100).filter(|port| slots.leads_astray(&web, &connection(*port, now[0].servers[0].id)));
+        assert!((30..70).contains(&told.count()));
     }
 
     #[test]

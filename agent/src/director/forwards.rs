@@ -12,7 +12,7 @@ use onemac_rules::{
 };
 
 use super::maglev;
-use super::pool::{self, Target};
+use super::pool::{self, Server, Target};
 
 /// Link-layer addresses of real servers, as far as they are known.
 pub type Neighbours = BTreeMap<IpAddr, MacAddr>;
@@ -65,6 +65,13 @@ pub fn initial(definition: &Definition, hosts: &Hosts, neighbours: &Neighbours) 
         forward(service, &targets, hosts, neighbours)
     };
     definition.services.iter().filter_map(of).collect()
+}
+
+/// The slots of a service once these healthy servers are all reached. Not for the rules: the MAC addresses are made up.
+pub fn coming(service: &Service, servers: &[Server]) -> Option<Forward> {
+    let reached =
+        servers.iter().filter_map(|server| Some((pool::ip(server.address)?, MacAddr([0; 6])))).collect();
+    forward(service, &pool::targets(service.backends.as_ref()?, servers), &Hosts::default(), &reached)
 }
 
 /// The forwarding of one service by the rules; `None` if they take no part in it.

@@ -137,6 +137,8 @@ impl Worker {
             tokio::select! {
                 instruction = instructions.recv() => match instruction {
                     Some(instruction) => {
+                        // Other servers change the coming slots, even while the present ones stay.
+                        counts_at_once |= !matches!(instruction, Instruction::Astray(_));
                         self.follow_instruction(instruction);
                         looked = Time::default();
                     }
@@ -328,7 +330,9 @@ impl Worker {
             let failed = |error: &dyn Display| {
                 tracing::debug!("cannot count the connections of real servers: {error}");
             };
-            let slots = Slots { seed, forwards: &forwarded, changed: &changed };
+            let coming = services.iter().filter_map(|(service, servers)| forwards::coming(service, servers));
+            let slots =
+                Slots { seed, forwards: &forwarded, coming: &coming.collect::<Vec<_>>(), changed: &changed };
             let counted = connections::count(&services, &vips, &slots).inspect_err(|error| failed(error));
             let traffic = connections::sent(&services, &forwarded).inspect_err(|error| failed(error));
             let mut counted =
