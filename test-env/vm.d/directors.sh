@@ -9,7 +9,9 @@ onemac=test-env/vm.d/patient
 p=lvs$$ dir=$(mktemp -d) broken=0 setup='' all=()
 declare -A agent web
 
-in_() { ip netns exec "$p$1" "${@:2}"; }
+# in_ MACHINE COMMAND...; ips MACHINE LINE...: commands of ip. Each by few processes: to start one takes long here.
+in_() { if [ "$2" = ip ]; then ip -n "$p$1" "${@:3}"; else ip netns exec "$p$1" "${@:2}"; fi; }
+ips() { printf '%s\n' "${@:2}" | ip -n "$p$1" -batch -; }
 end() {
     local pid n
     for pid in "${agent[@]}"; do kill -KILL "$pid" && wait "$pid"; done 2>/dev/null
@@ -27,27 +29,26 @@ logs() { for n in "${!agent[@]}"; do log_of "$n"; done; }
 . test-env/points.sh
 
 machine() { # machine NAME [BRIDGE ADDRESS/LENGTH]...: with a card in each bridge
-    local name=$1 card=0
+    local name=$1 card=0 ports=() cards=()
     ip netns add "$p$name"
     all+=("$name")
     [ -n "${ipv6-}" ] || in_ "$name" sysctl -qw net.ipv6.conf.default.disable_ipv6=1 net.ipv6.conf.all.disable_ipv6=1
-    in_ "$name" ip link set lo up
     shift
     while [ $# -gt 0 ]; do
-        in_ switch ip link add "$name$card" type veth peer name eth$card netns "$p$name"
-        in_ switch ip link set "$name$card" master "$1" up
-        in_ "$name" ip link set eth$card up
-        in_ "$name" ip address add "$2" dev eth$card
+        ports+=("link add $name$card type veth peer name eth$card netns $p$name" "link set $name$card master $1 up")
+        cards+=("link set eth$card up" "address add $2 dev eth$card")
         card=$((card + 1))
         shift 2
     done
+    ips switch "${ports[@]}"
+    ips "$name" "link set lo up" "${cards[@]}"
 }
 # network ROUTER/LENGTH: a switch, and clients with 1,000 addresses behind a router that has this address
 network() {
     ip netns add "${p}switch"
     all+=(switch)
     in_ switch sysctl -qw net.ipv6.conf.default.disable_ipv6=1
-    for n in lan inside outside; do in_ switch ip link add $n type bridge; in_ switch ip link set $n up; done
+    ips switch "link add "{lan,inside,outside}" up type bridge"
     machine router lan "$1" outside 198.51.100.1/24
     in_ router sysctl -qw net.ipv4.ip_forward=1
     in_ router ip route add 198.18.0.0/22 via 198.51.100.2
@@ -55,14 +56,15 @@ network() {
     in_ client ip route add local 198.18.0.0/22 dev lo
     in_ client ip route add default via 198.51.100.1
 }
-serve() { # serve MACHINE PORT...: Debian's nginx, which says whose it is
+serve() { # serve MACHINE PORT...: Debian's nginx, which says whose it is, and has 60,000 bytes at /large; they fit into its socket
     local name=$1 listen='' port
     shift
-    for port; do listen+="listen $port; ${ipv6:+listen [::]:$port; }"; done
+    for port; do listen+="listen $port sndbuf=128k; ${ipv6:+listen [::]:$port; }"; done
+    [ -e "$dir/large" ] || printf '%60000s' '' >"$dir/large"
     cat >"$dir/$name.conf" <<END
-pid $dir/$name.pid; error_log stderr; worker_rlimit_nofile 4000; events { worker_connections 2000; }
+user root; pid $dir/$name.pid; error_log stderr; worker_rlimit_nofile 4000; events { worker_connections 2000; }
 http { access_log off; keepalive_timeout 1h; client_body_temp_path $dir; proxy_temp_path $dir; fastcgi_temp_path $dir; uwsgi_temp_path $dir;
-       scgi_temp_path $dir; server { $listen return 200 "$name\n"; } }
+       scgi_temp_path $dir; server { $listen location / { return 200 "$name\n"; } location /large { root $dir; } } }
 END
     ip netns exec "$p$name" nginx -e stderr -c "$dir/$name.conf" -g 'daemon off;' 2>"$dir/$name.web" & web[$name]=$!
 }
@@ -97,6 +99,11 @@ direct() { # direct HOST...: starts these agents, and waits until they serve
 ended() { # ended HOST: its agent leaves in order
     kill -TERM "${agent[$1]}"
     wait "${agent[$1]}"
+    unset "agent[$1]"
+}
+killed() { # killed HOST
+    kill -KILL "${agent[$1]}"
+    wait "${agent[$1]}" 2>/dev/null
     unset "agent[$1]"
 }
 # The table of a machine, without counters.
@@ -138,9 +145,7 @@ begin() { # begin SET-UP ROUTER
 }
 # A director dies; the other one serves everybody, and so do both when it is back.
 death() { # death ADDRESS:PORT SERVER...
-    kill -KILL "${agent[d1]}"
-    wait "${agent[d1]}" 2>/dev/null
-    unset 'agent[d1]'
+    killed d1
     point "d1's agent is killed: d2 serves everybody" until_ 60 asked "$1" 8 "${@:2}"
     point "onemac clean on d1" in_ d1 "$onemac" clean --run-dir "$dir/d1"
     point "leaves no virtual service" bash -c "! ip netns exec ${p}d1 ipvsadm -Sn | grep ."
