@@ -8,9 +8,7 @@ use std::path::{Path, PathBuf};
 
 pub use onemac_decisions::for_core::{DEFAULT_SERVICE, follow, service_at, services, timing};
 use onemac_decisions::for_core::{host_named, is_translated, no_host};
-use onemac_definition::{
-    Definition, Host, Keyword as _, Method, Protocol, Track,
-};
+use onemac_definition::{Definition, Host, Keyword as _, Method, Protocol, Track};
 use onemac_rules::{Affinity, Gateway, MacAddr, Probes, Wanted, gateway_mac};
 
 use crate::director::forwards::{Hosts, Neighbours};
@@ -109,7 +107,7 @@ pub fn kernel_services(definition: &Definition) -> Vec<onemac_rules::Service> {
         onemac_rules::Service {
             ports: written
                 .filter(|s| !s.ports.is_empty())
-                .map(|s| if takes_all(s) { Vec::new() } else { ports(s) }),
+                .map(|s| if s.takes_all() { Vec::new() } else { ports(s) }),
             portless: written
                 .map(|s| s.portless.iter().map(|protocol| (protocol.number(), protocol.as_str())).collect())
                 .unwrap_or_default(),
@@ -211,15 +209,6 @@ pub fn probe_port(definition: &Definition) -> u16 {
         !definition.services.iter().any(has)
     };
     (gossip..=u16::MAX).chain(1024..gossip).find(is_free).unwrap_or(gossip)
-}
-
-/// Whether the rules need no ports for a service: it has all of both protocols.
-fn takes_all(service: &onemac_definition::Service) -> bool {
-    let all = onemac_definition::PortRange { first: 1, last: u16::MAX };
-    service.ports.contains(&all)
-        && [Protocol::Tcp, Protocol::Udp].iter().all(|protocol| service.protocols.contains(protocol))
-        && service.backends.is_none()
-        && service.affinity != onemac_definition::Affinity::ClientPort
 }
 
 /// Returns every port of a service with each of its protocols.

@@ -131,6 +131,7 @@ fn any_wanted() -> impl Strategy<Value = Wanted> {
                 (which, tracked, more),
                 (lease, elsewhere, inside),
             )| Wanted {
+                table: onemac_rules::TABLE,
                 inside,
                 serves_directors: which & 32 == 0,
                 test_clients: elsewhere.iter().take(2).map(|(client, _)| *client).collect(),

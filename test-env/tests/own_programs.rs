@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, Plan, addr, ask_udp};
+use onemac_test_env::{Host, Lab, Netns, Plan, addr, ask_udp};
 
 const PATIENCE: Duration = Duration::from_secs(40);
 const SHARED: u16 = 9000;
@@ -184,14 +184,36 @@ fn own_programs_keep_their_ways_and_databases_have_one_writer() -> Result<()> {
     let after = rules()?;
     ensure!(before == after, "before:\n{before}\nafter:\n{after}");
 
+    // Containers reach the server of their own host alone, and that of a database only while it serves.
+    let mut containers = Vec::new();
+    for host in lab.hosts() {
+        let container = Netns::create(&format!("{}c{}", lab.prefix(), host.name()))?;
+        host.netns().ip(&format!(
+            "link add c0 type veth peer name eth0 netns {}\nlink set c0 up\naddr add 10.99.0.1/30 dev c0",
+            container.name()
+        ))?;
+        container.ip("link set eth0 up\naddr add 10.99.0.2/30 dev eth0\nroute add default via 10.99.0.1")?;
+        containers.push((host.name(), container));
+    }
+    let containers_reach = |port: u16, hosts: &[&str]| {
+        lab.wait_until(&format!("the containers of {hosts:?} alone to reach port {port}"), PATIENCE, || {
+            let connect = || Ok(TcpStream::connect_timeout(&(vips[0], port).into(), Duration::from_secs(1))?);
+            let reach = containers.iter().filter(|(_, container)| container.within(connect).is_ok());
+            Ok(reach.map(|(host, _)| host).eq(hosts))
+        })
+    };
+    containers_reach(SHARED, &["h1", "h2"])?;
+
     // Without its agent a host must not go on writing to its own database.
     let writer = Asked::ask(host, vips[0], SINGLE)?.by;
     let other = lab.hosts().iter().map(Host::name).find(|name| *name != writer).unwrap_or_default();
+    containers_reach(SINGLE, &[&writer])?;
     let host = lab.host_named(&writer)?;
     host.kill_agent();
     lab.wait_until("own programs to leave the former writer", PATIENCE, || {
         Ok(Asked::ask(host, vips[0], SINGLE).is_ok_and(|asked| asked.by == other))
     })?;
+    containers_reach(SINGLE, &[&other])?;
     ensure!(Asked::ask(host, vips[0], SHARED)?.by == writer, "the server beside it still answers");
     by_device.kill()?;
     by_device.wait()?;

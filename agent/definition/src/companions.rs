@@ -65,8 +65,8 @@ impl Definition {
         if self.hosts.len() < 2 {
             return Vec::new();
         }
-        let apart =
-            self.services.iter().filter(|service| !service.ports.is_empty() && !self.goes_with_rest(service));
+        let has_some = |service: &&Service| !service.ports.is_empty() && !service.takes_all();
+        let apart = self.services.iter().filter(has_some).filter(|service| !self.goes_with_rest(service));
         apart.filter_map(|service| self.companion(service)).collect()
     }
 

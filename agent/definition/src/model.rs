@@ -203,6 +203,15 @@ pub struct Service {
 }
 
 impl Service {
+    /// Whether it takes everything for its addresses, also what has no ports: it has all ports of both protocols.
+    #[must_use]
+    pub fn takes_all(&self) -> bool {
+        self.ports.contains(&PortRange { first: 1, last: u16::MAX })
+            && [Protocol::Tcp, Protocol::Udp].iter().all(|protocol| self.protocols.contains(protocol))
+            && self.backends.is_none()
+            && self.affinity != Affinity::ClientPort
+    }
+
     /// The port at which its servers are tried: the check's port if the service has it, else the first port of the service on
     /// which a server may listen. `None` for a service of every port.
     #[must_use]

@@ -635,6 +635,7 @@ fn ports_without_their_companions_are_told() {
         "{ name: ftp, ports: [20, 21, 40000-40100] }",
         "{ name: ftp, ports: [20, 21] }, { name: data, ports: [40000-40100], follows: ftp }",
         "{ name: ftp, ports: [20, 21], mode: 'off' }",
+        "{ name: all, ports: [1-65535], protocols: [tcp, udp], mode: single }",
         "{ name: vpn, ports: [500, 4500], protocols: [udp], mode: single }, { name: default, follows: vpn }",
         "{ name: vpn, ports: [500, 4500], protocols: [udp], mode: single }, { name: default, mode: single }",
     ] {

@@ -97,15 +97,13 @@ impl Plan<'_> {
             ));
         }
         rules.extend(self.asked_by_servers());
+        let is_own = [Statement::In(Expr::InputDevice, INSIDE.into()), is(Expr::RoutedBack, Value::Exists)];
+        rules.extend(self.containers_of_one_writer(&is_own));
         rules.extend([
             rule(
                 "This host's own containers, if the answer goes back the same way.",
                 "own containers",
-                vec![
-                    Statement::In(Expr::InputDevice, INSIDE.into()),
-                    is(Expr::RoutedBack, Value::Exists),
-                    accept(),
-                ],
+                is_own.into_iter().chain([accept()]).collect(),
             ),
             rule(
                 "Any other device may be on the same wire, or on another with several hosts.",

@@ -4,8 +4,8 @@
 //! The host's routing rules lead packets without the mark [`HERE`] out, with the host's own address as their source.
 
 use super::{
-    Plan, Service, SliceState, VIPS4, VIPS6, Wanted, accept, chain, goto, hooked, ports::verdicts, rule,
-    sets::fixed,
+    Plan, Service, SliceState, VIPS4, VIPS6, Wanted, accept, chain, drop, goto, hooked, jump,
+    ports::verdicts, rule, sets::fixed,
 };
 use crate::model::*;
 
@@ -121,6 +121,32 @@ impl Plan<'_> {
         self.all().any(|service| service.cut)
     }
 
+    /// Tests for the packets of a service with ports, one for each IP version.
+    fn asking_for(&self, service: &Service) -> Vec<Vec<Statement>> {
+        let is_port = Statement::In(Expr::ProtocolPort, service.asked_ports());
+        let is_port = Some(is_port).filter(|_| !service.takes_all());
+        let is_for = [true, false].into_iter().filter_map(|is_ip4| self.is_for(service, is_ip4));
+        is_for.map(|is_for| [is_for].into_iter().chain(is_port.clone()).collect()).collect()
+    }
+
+    /// Rules by which this host's containers, which `is_own` tells, reach a server that must not be two only while it serves.
+    pub(super) fn containers_of_one_writer(&self, is_own: &[Statement]) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        for service in self.by_port().filter(|service| service.cut) {
+            for asks in self.asking_for(service) {
+                let served = [is_own, &asks, &[jump(&service.own(ASKED))]].concat();
+                rules.push(rule("As this host's own programs, while it serves.", &service.name, served));
+                let unserved = [asks, vec![Statement::Counter, drop()]].concat();
+                rules.push(rule(
+                    "The server here would be a second writer.",
+                    "another host serves",
+                    unserved,
+                ));
+            }
+        }
+        rules
+    }
+
     pub(super) fn own_programs(&self) -> Vec<Chain> {
         let (mut first, mut asked, mut chains) = (Vec::new(), Vec::new(), Vec::new());
         let to_this_host = Value::Raw(self.wanted.device_mac.0[2..].to_vec());
@@ -168,12 +194,9 @@ impl Plan<'_> {
             rule("What is not in the map leaves.", "", look)
         };
         for service in self.by_port() {
-            for is_ip4 in [true, false] {
-                let Some(is_for) = self.is_for(service, is_ip4) else { continue };
-                let is_port = Statement::In(Expr::ProtocolPort, service.asked_ports());
-                let is_port = Some(is_port).filter(|_| !service.takes_all());
-                let asks = [is_for].into_iter().chain(is_port).chain([goto(&service.own(ASKED))]);
-                asked.push(rule("A service by its ports or address.", &service.name, asks.collect()));
+            for asks in self.asking_for(service) {
+                let asks = [asks, vec![goto(&service.own(ASKED))]].concat();
+                asked.push(rule("A service by its ports or address.", &service.name, asks));
             }
             let why = "Own programs' packets for one service.";
             chains.push(chain(
@@ -201,7 +224,7 @@ impl Plan<'_> {
             let rules = vec![
                 rule("The mark of what stays.", "", vec![Statement::SetMark(HERE)]),
                 rule("The agent renews the lease.", "", vec![is_awake, accept()]),
-                rule("Another host may serve.", "", vec![Statement::SetMark(0), accept()]),
+                rule("Another host may serve.", "", vec![Statement::SetMark(0)]),
             ];
             let why = "Without its agent this host must not have a second writer.";
             all.push(chain(ANSWERED_AWAKE, "answered by this host while its agent lives", why, rules));

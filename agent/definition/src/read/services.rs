@@ -129,7 +129,12 @@ fn service(
         of_one_host(slot, mode, "there one host takes over from another", sink)
     });
     let cut_connections = optional(fields.get("cut_connections"), false, |slot| {
-        of_one_host(slot, mode, "with several hosts no service moves as a whole", sink)
+        let cuts = of_one_host(slot, mode, "with several hosts no service moves as a whole", sink)?;
+        if cuts && is_default {
+            slot.wrong(sink, "is `true`, but `default` has no ports whose connections could be cut")
+                .expected("it in a service with `ports`; `1-65535` of `tcp` and `udp` takes everything");
+        }
+        Some(cuts)
     });
     let follows = optional(fields.get("follows"), None, |slot| follows::read(slot, fields, sink).map(Some));
     let preempt_delay =
