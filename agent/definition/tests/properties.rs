@@ -354,6 +354,7 @@ fn services(vips: Vec<IpAddr>) -> BoxedStrategy<Vec<Service>> {
                 last.ports.clear();
                 last.protocols.clear();
                 last.vips.clear();
+                last.cut_connections = false;
             }
             let takes_more = |service: &&mut Service| {
                 !service.ports.is_empty()
