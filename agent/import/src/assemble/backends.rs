@@ -97,7 +97,7 @@ pub(super) fn backends(
     let of_gateways = gateways.iter().map(|(_, address, device)| (*address, device));
     let mut of_gateways = of_gateways.filter(|(address, _)| same_family(service, *address, vips));
     let gateway = of_gateways.next().filter(|_| method == Method::Nat);
-    let mut backends = Backends {
+    Some(Backends {
         method,
         tunnel,
         engine: Engine::Auto,
@@ -115,13 +115,10 @@ pub(super) fn backends(
         quorum: quorum(service, &servers),
         sorry: sorry(service, method, vips, &mut tell),
         slow_start: None,
-        inhibit_on_failure: true,
+        inhibit_on_failure: service.inhibit_on_failure,
         servers,
         check: service.check.clone(),
-    };
-    // Only nftables can end the connections of a server.
-    backends.inhibit_on_failure = service.inhibit_on_failure || backends.forwarded_by() == Engine::Ipvs;
-    Some(backends)
+    })
 }
 
 /// If every director is a server too, each serves its own clients: `local` replaces all of them, with the sum of their

@@ -21,6 +21,7 @@ services:
       engine: auto
       scheduler: rr
       flags: [ops]
+      inhibit_on_failure: false
       servers:
         - { address: 198.51.100.21, weight: 1 }
         - { address: 198.51.100.22, weight: 1 }
@@ -34,6 +35,7 @@ services:
       method: tunnel
       engine: auto
       scheduler: lc
+      inhibit_on_failure: false
       servers:
         - { address: 198.51.100.31, weight: 1, u_threshold: 500 }
         - { address: 198.51.100.32, weight: 1 }

@@ -24,6 +24,7 @@ services:
       scheduler: wlc
       persistence: 50s
       sorry: { address: local, port: 80 }
+      inhibit_on_failure: false
       servers:
         - { address: 10.0.0.11, weight: 1 }
         - { address: 10.0.0.12, port: 8443, weight: 2 }
