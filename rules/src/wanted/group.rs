@@ -21,6 +21,8 @@ const OF_IPV4_GROUPS: [u8; 3] = [0x01, 0x00, 0x5e];
 
 /// The first four bits of an IPv4 multicast address.
 const MULTICAST: Expr = Expr::Bits(RawField { base: Base::Network, offset: 16, len: 2 }, 0xf000);
+/// [`ND_LINK_ADDRESS`] as it is written: Linux 7.3 skips writes that count from the network header and end behind it.
+const ND_LINK_ADDRESS_IN_MESSAGE: RawField = RawField { base: Base::Transport, offset: 26, len: 6 };
 const IGMP: Value = Value::Named(2, "igmp");
 const IGMP_TYPE: RawField = RawField { base: Base::Transport, offset: 0, len: 1 };
 /// RFC 3376, 4: of general queries and of those about one group.
@@ -84,7 +86,7 @@ impl Plan<'_> {
                 vec![
                     Statement::In(Expr::Field(Field::Icmpv6Type), ND_ANNOUNCING.into()),
                     Statement::Compare(Expr::Raw(ND_LINK_ADDRESS), Op::Eq, Value::Raw(own.0.to_vec())),
-                    Statement::SetRaw(ND_LINK_ADDRESS, group.0.to_vec()),
+                    Statement::SetRaw(ND_LINK_ADDRESS_IN_MESSAGE, group.0.to_vec()),
                 ],
             ));
         }
