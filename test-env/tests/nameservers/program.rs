@@ -46,7 +46,7 @@ pub const NSD: Program = Program {
     files: &["nsd.conf"],
     state: "/var/lib/nsd",
     // nsd keeps transfers in /tmp, in files named by its process number, which is the same on all hosts here.
-    script: "mkdir -p /run/nsd /run/tmp; mount --bind /run/tmp /tmp; nsd -d -P '' -u ''",
+    script: "mkdir -p /run/nsd /run/tmp; nsd=$(realpath $(command -v nsd)); mount --bind /run/tmp /tmp; $nsd -d -P '' -u ''",
     transfers: true,
     tls: true,
     cookies: true,
