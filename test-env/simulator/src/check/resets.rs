@@ -5,7 +5,10 @@
 //!
 //! A connection dies with its host's lease: from then on another host may answer for it. Where two hosts are apart
 //! ([`crate::knowledge::Knowledge`]) neither can know the other's living connections; nor can a kernel that still follows a
-//! decision of that time because the later ones have yet to reach it.
+//! decision of that time because the later ones have yet to reach it. Nor can a host know of one whose agent is dead and that
+//! its file does not name.
+
+use onemac_decisions::agent::Agent;
 
 use crate::kernel::{Holds, Kernel};
 use crate::mask::Mask;
@@ -22,7 +25,10 @@ pub(super) fn check(world: &World) -> Result<(), Violation> {
             let both = reset_by(&other.kernel.holds, &alive, i, &host.kernel);
             let knew_nothing =
                 || other.kernel.is_behind() && world.knowledge.could_not_know(o, i, other.kernel.decided);
+            let names_it = |agent: &Agent| agent.definitions.in_force().host(&name(i)).is_some();
+            let is_unheard_of = || host.node.is_none() && other.node.as_ref().is_some_and(|a| !names_it(a));
             if both.is_empty()
+                || is_unheard_of()
                 || knew_nothing()
                 || !other.kernel.is_open(other.clock.read(world.now))
                 || world.knowledge.could_not_know(o, i, world.now)
