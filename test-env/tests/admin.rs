@@ -96,7 +96,7 @@ fn an_old_file_comes_back_on_one_host() -> Result<()> {
         })?;
         wait_for(&lab, "the others to name it", || Ok(problems(lab.host(1))?.contains("h3")))?;
         thread::sleep(Duration::from_secs(3));
-        ensure!(owns(third) == 0, "{}", third.status()?);
+        ensure!(owns(third) == 0 && !problems(third)?.contains("outside the cluster"), "{}", third.status()?);
         ensure_served(watch, "an old file on h3", Duration::from_secs(1))?;
         crowd.wait_unbroken("an old file on h3", PATIENCE)?;
         ensure!(third.stop_agent()?.success());
@@ -245,12 +245,17 @@ fn a_renamed_machine_goes_on_as_the_host_that_it_was() -> Result<()> {
 fn a_host_that_was_taken_out_by_a_slip_stays_by_the_next_apply() -> Result<()> {
     let lab = serving(3)?;
     let (connections, file) = (crowd(&lab)?, lab.host(1).definition_path().display().to_string());
-    for (definition, words) in
-        [(only(&lab, &["h1", "h2"]), "hosts that leave: h3"), (lab.definition().clone(), "h3: ")]
-    {
-        lab.host(1).write_definition(&definition)?;
-        says(lab.host(1), 0, &["apply", &file], &[words, "is in force"])?;
-    }
+    lab.host(1).write_definition(&only(&lab, &["h1", "h2"]))?;
+    says(lab.host(1), 0, &["apply", &file], &["hosts that leave: h3", "is in force"])?;
+    // Somebody has begun to edit the file of h2.
+    lab.host(2).write_definition(&only(&lab, &["h2"]))?;
+    lab.host(1).write_definition(lab.definition())?;
+    says(
+        lab.host(1),
+        0,
+        &["apply", &file],
+        &["h3: ", "h2: an edit of the file was not in force", "is in force"],
+    )?;
     lab.wait_settled()?;
     ensure!(owns(lab.host(3)) > 0);
     connections.wait_unbroken("out and in", PATIENCE)

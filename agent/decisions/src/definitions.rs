@@ -23,6 +23,9 @@ use self::naming::Naming;
 use crate::for_core;
 use crate::refusal::Refusal;
 
+/// Beginning of the advice that ends the answer to a reload, before the hosts that lack the file. `onemac apply` leaves it out.
+pub const RUN_RELOAD: &str = ". Run `onemac reload` on ";
+
 /// Other hosts by their gossip addresses.
 pub type Peers = BTreeMap<SocketAddr, String>;
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use onemac_decisions::definitions::describe;
+use onemac_decisions::definitions::{RUN_RELOAD, describe};
 
 use super::admin;
 use super::inspect::ask;
@@ -38,7 +38,7 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     }
     let tell = |host: &str, command: AdminCommand| -> Result<()> {
         let said = admin::send(run_dir, "/order", &CommandRequest { host: Some(host.into()), command })?;
-        println!("{host}: {said}");
+        println!("{host}: {}", said.split(RUN_RELOAD).next().unwrap_or_default());
         Ok(())
     };
     let others = status.hosts.iter().filter(|host| host.alive && host.name != status.host);
@@ -52,7 +52,9 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
                 eprintln!("onemac: {taken} has the new file still: {error}");
             }
         }
-        return Err(Failure::failed(format_args!("{host} refuses it, so no host uses it: {why}")));
+        let serves = status.hosts.iter().any(|own| own.name == status.host && status.share(own) > 0.0);
+        let new = if serves { "" } else { ". If this host is new, apply the file on one that serves" };
+        return Err(Failure::failed(format_args!("{host} refuses it, so no host uses it: {why}{new}")));
     }
     let away = definition.hosts.iter().map(|host| host.name.as_str()).filter(|host| !hosts.contains(host));
     let away: Vec<&str> = away.collect();

@@ -3,7 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::files;
+use onemac_definition::Definition;
+
+use crate::{files, setup};
 
 /// Replaces the file of the definition, and keeps the former text beside it. A text that is there already replaces nothing: a
 /// command may arrive twice.
@@ -14,6 +16,18 @@ pub fn replace(file: &Path, text: &str) -> Result<(), String> {
     }
     write(&beside(file), &former)?;
     write(file, text.as_bytes())
+}
+
+/// Describes the loss if the file has an edit that is not in force, and that `text` would replace.
+pub fn edit_lost(file: &Path, text: &str, in_force: &Definition) -> Option<String> {
+    let differs = fs::read(file).is_ok_and(|there| there != text.as_bytes());
+    let is_applied = || setup::read_definition(file).is_ok_and(|there| there == *in_force);
+    (differs && !is_applied()).then(|| {
+        format!(
+            "an edit of the file was not in force and is replaced: it is in {} now",
+            beside(file).display()
+        )
+    })
 }
 
 /// Restores the former text, if the present one is `text`.
@@ -68,6 +82,13 @@ mod tests {
         assert_eq!(texts(), ["two", "one"], "somebody has written another one since");
         take_back(&file, "two").unwrap();
         assert_eq!(texts(), ["one", "one"]);
+
+        let text = include_str!("../../../examples/first.yaml");
+        let in_force = onemac_definition::parse("first.yaml", text).unwrap();
+        assert!(edit_lost(&file, text, &in_force).is_some_and(|lost| lost.contains("cluster.yaml.former")));
+        assert_eq!(edit_lost(&file, "one", &in_force), None, "the edit itself is applied");
+        fs::write(&file, text).unwrap();
+        assert_eq!(edit_lost(&file, "two", &in_force), None);
         fs::remove_dir_all(&dir).unwrap();
     }
 }

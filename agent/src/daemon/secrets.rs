@@ -40,8 +40,8 @@ pub fn reread(context: &Context, status: &Status, speaks: &HashMap<String, PeerS
         return Err(Failure::usage(format_args!(
             "the secret {shown} would cut off {0}: the file does not hold the secret by which this host hears {0}; \
              nothing was changed. Add the new secret with `onemac keygen --add`, and drop the old one when `onemac \
-             status` says that every living host speaks the new one. If somebody else may know the old secret: stop \
-             the agent, start it with the new file, host by host",
+             status` says that every living host speaks the new one. If no file has both any more, or somebody else may know \
+             the old secret: stop the agent, start it with the new file, host by host",
             unheard.join(", ")
         )));
     }

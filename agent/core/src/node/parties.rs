@@ -69,6 +69,11 @@ impl Node {
         self.outsiders.iter().map(|(host, outsider)| (host, outsider.report.definition))
     }
 
+    /// Whether a MAC address is that of a living host of this cluster that our definition does not name.
+    pub fn is_of_unnamed_host(&self, mac: [u8; 6]) -> bool {
+        self.all_living().any(|report| report.mac == mac && !self.cluster.hosts.contains_key(&report.host))
+    }
+
     /// Whether another host of any definition runs an agent and does not leave.
     pub fn runs(&self, host: &str) -> bool {
         let outsider = self.outsiders.get(host).map(|outsider| &*outsider.report);

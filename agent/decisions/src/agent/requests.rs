@@ -10,7 +10,7 @@ use onemac_definition::Definition;
 use super::{Agent, Output};
 use crate::commands::pending::{PATIENCE, Pending, RETRY};
 use crate::commands::{self, AdminCommand, Effect};
-use crate::definitions::Read;
+use crate::definitions::{RUN_RELOAD, Read};
 use crate::refusal::{Refusal, Said};
 
 /// Time after a standstill in which an agent reads all messages that waited.
@@ -179,7 +179,7 @@ impl Agent {
             Some((_, hosts)) if hosts.is_empty() => waits("this host has heard who lives"),
             Some((_, hosts)) => {
                 let hosts = hosts.into_iter().collect::<Vec<_>>().join(", ");
-                waits(&format!("every living host has read it. Run `onemac reload` on {hosts}"))
+                format!("{}{RUN_RELOAD}{hosts}", waits("every living host has read it"))
             }
         }
     }

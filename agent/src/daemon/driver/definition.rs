@@ -53,12 +53,23 @@ impl Driver {
     /// Changes the definition's file and reads it. A new text that cannot be read is taken back.
     pub(super) fn edit(&mut self, asker: Asker, edit: &Edit) {
         let file = self.context.file.clone();
+        let overwritten = match edit {
+            Edit::Replace(text) => applied::edit_lost(&file, text, self.agent.definitions.in_force()),
+            Edit::TakeBack(_) => None,
+        };
         let mut read = |()| self.reload(true).map_err(|why| why.to_string());
         let said = match edit {
             Edit::TakeBack(text) => applied::take_back(&file, text).and_then(read),
             Edit::Replace(text) => applied::replace(&file, text)
                 .and_then(|()| read(()).or_else(|why| applied::take_back(&file, text).and(Err(why)))),
         };
+        let said = said.map(|said| match overwritten {
+            Some(lost) => {
+                tracing::warn!("{lost}");
+                format!("{lost}; {said}")
+            }
+            None => said,
+        });
         self.agent.answer(asker, said.map_err(Refusal::Failed));
     }
 

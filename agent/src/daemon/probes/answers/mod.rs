@@ -300,7 +300,9 @@ impl Answers {
         for (vip, owner) in silent.filter_map(|(vip, question)| Some((vip, question.owner.clone()?))) {
             *mute.entry(owner).or_default().of_mut(version_of(vip)) = true;
         }
-        self.stranger.take_if(|(at, _)| here.now.since(*at) >= STANDS);
+        // Hosts with other files are named as such; their first report may come after their answer.
+        self.stranger
+            .take_if(|(at, it)| here.now.since(*at) >= STANDS || here.node.is_of_unnamed_host(it.mac));
         let known = self.routers.iter().filter(|(_, router)| router.mac.is_some());
         Findings {
             stranger: self.stranger.as_ref().map(|(_, stranger)| stranger.clone()),
