@@ -27,11 +27,13 @@ fn two_thousand_runs_break_no_promise() {
     assert!(counts.judged > 350, "{counts:?}");
 }
 
-/// In run 10030 connections live on a host that the definition in force does not name, while an heir answers for the dead.
+/// Connections live on a host outside the view: in run 10030 while an heir answers for the dead, in 26010 while an agent restarts.
 #[test]
 fn an_admin_breaks_no_promise() {
-    let summary = run_all(&Series { from: 10_000, admin: true, ..series(500) }, |_| {});
-    assert_eq!((summary.violations, summary.runs), (vec![], 500));
+    for from in [10_000, 26_000] {
+        let summary = run_all(&Series { from, admin: true, ..series(250) }, |_| {});
+        assert_eq!((summary.violations, summary.runs), (vec![], 250));
+    }
 }
 
 #[test]

@@ -110,6 +110,8 @@ impl Node {
             self.moves_stale = true;
         }
         self.moves_stale |= self.connections.forget(now);
+        self.moves_stale |= self.reports_for_less_than(self.timing.lease)
+            && self.held.values().any(|held| !held.shared.is_empty());
         self.record_sessions(now);
         self.end_relays(now);
         if self.serves() && (agreed || view_lasts) {
@@ -129,6 +131,18 @@ impl Node {
             self.patient_until = None;
         }
         self.ask_for_lists(now);
+    }
+
+    /// Whether every living host has reported its connections. After a restart an agent knows the hosts of its view alone; a
+    /// host that leaves may have connections, and not be among them.
+    pub(super) fn knows_all_movers(&self) -> bool {
+        self.agreed && !self.reports_for_less_than(self.timing.silence())
+    }
+
+    /// Whether this agent has sent its first report of this incarnation so recently.
+    fn reports_for_less_than(&self, time: Duration) -> bool {
+        let first = self.lease.first.and_then(|seq| self.lease.time_of(seq));
+        first.is_none_or(|at| self.last_step.since(at) < time)
     }
 
     /// Ends the relay of taken slices after [`RELAY_TAIL`].
@@ -189,7 +203,7 @@ impl Node {
         next.incoming = next.incoming.minus(&next.accepted).minus(&next.all_relaying());
         next.taking = next.accepted.and(&others.relayed_to_us);
         if self.connections.follows(service) {
-            let shared = if self.agreed { others.moving } else { others.moving.or(&held.shared) };
+            let shared = if self.knows_all_movers() { others.moving } else { others.moving.or(&held.shared) };
             if !self.broken(Broken::ResetsAll) {
                 next.shared = next.accepted.and(&shared);
                 next.heir = self.heir(service, &next.shared.minus(&next.taking));

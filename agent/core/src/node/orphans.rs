@@ -195,8 +195,7 @@ impl Node {
     /// The `shared` slices for which all lists are there.
     pub(super) fn heir(&self, service: &str, shared: &SliceSet) -> SliceSet {
         let mut heir = shared.and(of(&self.orphans.slices, service));
-        if !self.agreed {
-            // Some hosts may not have reported their connections yet.
+        if !self.knows_all_movers() {
             heir = heir.and(&self.held.get(service).map(|held| held.heir.clone()).unwrap_or_default());
         }
         if heir.is_empty() || self.broken(Broken::NoLists) {
@@ -211,7 +210,12 @@ impl Node {
     /// The lists that the kernel needs for `heir`: hosts and slices. Until all agree, it keeps its present ones: a host that
     /// only we count as dead may live, and its connections with it.
     pub(super) fn lists_for(&self, service: &str, heir: &SliceSet) -> BTreeMap<String, SliceSet> {
-        let known = self.held.get(service).filter(|_| !self.agreed).into_iter().flat_map(|held| &held.listed);
+        let known = self
+            .held
+            .get(service)
+            .filter(|_| !self.knows_all_movers())
+            .into_iter()
+            .flat_map(|held| &held.listed);
         let known = known.map(|(host, slices)| (host.as_str(), slices));
         let mut lists: BTreeMap<String, SliceSet> = BTreeMap::new();
         for (host, slices) in known.chain(self.movers(service)) {
