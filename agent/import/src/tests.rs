@@ -498,7 +498,7 @@ fn a_failed_server_keeps_its_connections_only_if_the_file_says_so() {
         ("lb_algo rr", "inhibit_on_failure", true),
         ("lb_algo rr\ninhibit_on_failure", "", true),
         ("lb_algo rr\ninhibit_on_failure", "inhibit_on_failure off", false),
-        ("lb_algo wlc", "", true),
+        ("lb_algo wlc", "", false),
     ] {
         let (definition, _) =
             read(keepalived, &virtual_server(settings, &format!("{real}\nTCP_CHECK {{\n}}")));
