@@ -127,6 +127,13 @@ impl Node {
         self.note(Event::Resumed { incarnation });
     }
 
+    /// Whether this agent continues the incarnation of another, and has sent its first report within this time, of a lease at most.
+    pub(super) fn has_resumed_within(&self, time: Duration) -> bool {
+        let first = self.lease.first.unwrap_or(self.stamp.seq);
+        // Only such an agent begins beyond the numbers that a checkpoint has reserved.
+        first >= NUMBERS && self.lease.time_of(first).is_none_or(|at| self.last_step.since(at) < time)
+    }
+
     /// A report for a host of the checkpoint's view, without content that decisions rest on.
     fn stand_in(&self, host: &str, member: &Member, heard: Stamp) -> Report {
         let state = if member.eligible { HostState::Serving } else { HostState::Leaving };

@@ -110,7 +110,7 @@ impl Node {
             self.moves_stale = true;
         }
         self.moves_stale |= self.connections.forget(now);
-        self.moves_stale |= self.reports_for_less_than(self.timing.lease)
+        self.moves_stale |= self.has_resumed_within(self.timing.lease)
             && self.held.values().any(|held| !held.shared.is_empty());
         self.record_sessions(now);
         self.end_relays(now);
@@ -136,13 +136,7 @@ impl Node {
     /// Whether every living host has reported its connections. After a restart an agent knows the hosts of its view alone; a
     /// host that leaves may have connections, and not be among them.
     pub(super) fn knows_all_movers(&self) -> bool {
-        self.agreed && !self.reports_for_less_than(self.timing.silence())
-    }
-
-    /// Whether this agent has sent its first report of this incarnation so recently.
-    fn reports_for_less_than(&self, time: Duration) -> bool {
-        let first = self.lease.first.and_then(|seq| self.lease.time_of(seq));
-        first.is_none_or(|at| self.last_step.since(at) < time)
+        self.agreed && !self.has_resumed_within(self.timing.silence())
     }
 
     /// Ends the relay of taken slices after [`RELAY_TAIL`].
