@@ -79,6 +79,8 @@ pub struct Agent {
     outputs: VecDeque<Output>,
     /// Time from which an ignored host may be told again.
     ignored_due: Time,
+    /// Time from which the core may again be told of hosts that serve by another secret.
+    apart_due: Time,
     /// Inputs of the core since the last [`Self::take_record`], if they are recorded.
     record: Option<Vec<(Time, Input)>>,
     /// Whether the agent behaves as one of release 0.1, which adds nothing to its reports and reads no additions.
@@ -113,6 +115,7 @@ impl Agent {
             unicasts: VecDeque::new(),
             outputs: VecDeque::new(),
             ignored_due: Time::default(),
+            apart_due: Time::default(),
             record: None,
             #[cfg(feature = "mutations")]
             is_plain: false,
@@ -280,8 +283,11 @@ impl Agent {
         if self.agreed() {
             self.last_agreed = now;
         }
-        for host in self.frames.serve_apart() {
+        // Once a heartbeat: anybody can send such frames.
+        let apart = if now >= self.apart_due { self.frames.serve_apart() } else { BTreeSet::new() };
+        for host in apart {
             if self.definitions.in_force().host(&host).is_some() {
+                self.apart_due = now + self.definitions.in_force().timing.heartbeat;
                 self.handle(now, Input::ServesApart { host });
             }
         }
