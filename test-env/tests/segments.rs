@@ -138,7 +138,7 @@ fn stop(mut agent: Process) -> Result<()> {
     Ok(())
 }
 
-/// Nothing of any agent is left, and all else is as before.
+/// Fails unless the host has nothing left of any agent, and all else as before.
 fn ensure_restored(host: &Host, before: &Snapshot) -> Result<()> {
     let left = host.netns().ip("link show")? + &host.netns().run("nft", &["list", "tables"])?;
     ensure!(!left.contains("onemac"), "{left}");
