@@ -34,8 +34,9 @@ const TICK: Duration = Duration::from_millis(200);
 /// Intervals at which MAC addresses are looked up if all are known, and connections are counted.
 const LOOK: Duration = Duration::from_secs(1);
 const COUNT: Duration = Duration::from_secs(2);
-/// Pause after a count, as a multiple of the processor time that it took.
+/// Pause after a count, as a multiple of the processor time that it took: as a rule, and when servers have changed since.
 const COUNT_PAUSE: u32 = 20;
+const COUNT_PAUSE_URGENT: u32 = 2;
 /// Time for which connections from before a change of the slots may last.
 const CONNECTIONS_LAST: Duration = Duration::from_secs(3600);
 /// Capacity of the channel for updates, which the loop takes at its next turn.
@@ -125,10 +126,12 @@ impl Worker {
         mut outcomes: Receiver<Outcome>,
         updates: Sender<Update>,
     ) {
-        let (mut looked, mut counted, mut followed) = (Time::default(), Time::default(), Time::default());
+        let (mut looked, mut followed) = (Time::default(), Time::default());
+        // End of the last count, and its processor time; none while one is under way.
+        let mut counted = Some((Time::default(), Duration::ZERO));
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (counts, mut found) = unbounded_channel::<(Counted, Time, Time)>();
+        let (counts, mut found) = unbounded_channel::<(Counted, Time, Duration)>();
         let (mut last, mut counts_at_once) = (None, false);
         let (tests, mut tested) = unbounded_channel::<Vec<(Key, bool)>>();
         let mut asked = Time::default();
@@ -147,11 +150,11 @@ impl Worker {
                     Some(outcome) => self.judge.take(outcome),
                     None => return tracing::error!("the thread of the health checks has ended: real servers are not checked"),
                 },
-                Some((found, at, next)) = found.recv() => {
+                Some((found, at, worked)) = found.recv() => {
                     self.judge.meters.take(at, &found.traffic);
                     self.table.warn_of_full_maps(found.full_percent);
                     self.to_tell.extend(self.astray.messages(clock::now(), found.astray));
-                    (self.judge.connections, counted) = (found.living, next);
+                    (self.judge.connections, counted) = (found.living, Some((clock::now(), worked)));
                 }
                 Some(answers) = tested.recv() => {
                     self.judge.take_answers(&answers, clock::now());
@@ -169,11 +172,6 @@ impl Worker {
                 self.watch.look(now, &self.device, &watched).await;
                 looked = now;
             }
-            if now >= counted && !self.judge.services.is_empty() {
-                // Until the result sets the time.
-                counted = now + Duration::from_secs(3600);
-                self.count(counts.clone());
-            }
             if now >= asked + as_client::INTERVAL {
                 // Until the answers are there.
                 asked = now + Duration::from_secs(3600);
@@ -182,8 +180,15 @@ impl Worker {
             // Clients that are connecting to a server that has become unhealthy must not wait for the next count, nor
             // must the directors that take over if this one dies.
             counts_at_once |= self.decide(now);
-            if counts_at_once && counted < now + COUNT {
-                (counts_at_once, counted) = (false, now);
+            let pause = |worked: Duration| match counts_at_once {
+                true => worked * COUNT_PAUSE_URGENT,
+                false => COUNT.max(worked * COUNT_PAUSE),
+            };
+            if counted.is_some_and(|(at, worked)| now >= at + pause(worked))
+                && !self.judge.services.is_empty()
+            {
+                (counts_at_once, counted) = (false, None);
+                self.count(counts.clone());
             }
             // Before the first definition nothing is known.
             if !self.device.is_empty() && (self.reach().await || now >= followed + COUNT) {
@@ -310,8 +315,8 @@ impl Worker {
         });
     }
 
-    /// Counts the connections of each server in another thread; the result says when to count again.
-    fn count(&self, done: UnboundedSender<(Counted, Time, Time)>) {
+    /// Counts the connections of each server in another thread. The result has the beginning, and the processor time.
+    fn count(&self, done: UnboundedSender<(Counted, Time, Duration)>) {
         let vips = self.judge.vips.clone();
         let with_servers = |service: &Service| (service.clone(), self.judge.servers(service));
         let services: Vec<_> = self.judge.services.iter().map(with_servers).collect();
@@ -347,8 +352,7 @@ impl Worker {
                     }
                 }
             }
-            let pause = clock::worked().saturating_sub(worked) * COUNT_PAUSE;
-            let _ = done.send((counted, began, clock::now() + COUNT.max(pause)));
+            let _ = done.send((counted, began, clock::worked().saturating_sub(worked)));
         });
     }
 }
