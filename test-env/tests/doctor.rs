@@ -127,6 +127,23 @@ fn an_agent_says_by_itself_what_takes_its_clients() -> Result<()> {
 }
 
 #[test]
+fn timeouts_of_conntrack_that_break_quiet_clients_in_moves_are_named() -> Result<()> {
+    let mut plan = Plan::hosts(2);
+    plan.definition.more =
+        format!("{SERVICES}  - {{ name: vpn, ports: [1194], protocols: [udp], track: sessions }}\n");
+    let lab = Lab::start(&plan)?;
+    let host = lab.host(1);
+    for name in ["tcp_timeout_established", "udp_timeout_stream"] {
+        let setting = format!("net.netfilter.nf_conntrack_{name}");
+        ensure!(!host.onemac(&["status"])?.stdout.contains(&setting));
+        host.netns().sysctl(&[(&setting, "5")])?;
+        finds(examine(host, &[])?, &["silent for 5 s", &setting])?;
+        ensure!(host.onemac(&["status"])?.stdout.contains(&setting));
+    }
+    Ok(())
+}
+
+#[test]
 fn what_would_go_wrong_is_said_before_the_first_start() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3))?;
     let [first, second, third] = [1, 2, 3].map(|number| lab.host(number));

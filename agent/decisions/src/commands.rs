@@ -7,7 +7,7 @@ use std::fmt;
 use onemac_core::node::{HostStatus, Input, Node};
 use onemac_core::service::Ineligible;
 use onemac_core::time::Time;
-use onemac_definition::{Protocol, Track};
+use onemac_definition::{Protocol, Service, Track};
 use serde::{Deserialize, Serialize};
 
 use crate::definitions::Definitions;
@@ -168,25 +168,36 @@ fn goes_along(definitions: &Definitions, service: Option<&str>) -> String {
 
 /// UDP ports of programs with sessions: QUIC, IPsec, OpenVPN, SIP.
 const SESSIONS: [u16; 5] = [443, 500, 1194, 4500, 5060];
+/// TCP ports of programs whose sessions open further connections: FTP, with and without TLS, and PostgreSQL.
+const FURTHER_CONNECTIONS: [u16; 3] = [21, 990, 5432];
 
-/// Describes the services whose UDP sessions break by a drain: their state stays on this host, while the datagrams go to another
-/// one.
+/// Describes the sessions that a drain breaks: their state stays on this host, while their datagrams or new connections go to
+/// another one.
 fn leaves_sessions(definitions: &Definitions, service: Option<&str>) -> String {
-    let has_sessions = |s: &&onemac_definition::Service| {
-        let ports = SESSIONS.iter().any(|port| s.ports.iter().any(|range| range.has(*port)));
-        s.backends.is_none() && s.track != Track::Sessions && s.protocols.contains(&Protocol::Udp) && ports
+    let names = |protocol, ports: &[u16], is_safe: fn(&Service) -> bool| {
+        let breaks = |s: &&Service| {
+            let has = |port: &u16| !s.takes_all() && s.ports.iter().any(|range| range.has(*port));
+            s.backends.is_none() && !is_safe(s) && s.protocols.contains(&protocol) && ports.iter().any(has)
+        };
+        let drained =
+            definitions.in_force().services.iter().filter(|s| service.is_none_or(|name| name == s.name));
+        let names: Vec<&str> = drained.filter(breaks).map(|service| service.name.as_str()).collect();
+        (!names.is_empty()).then(|| names.join(", "))
     };
-    let drained =
-        definitions.in_force().services.iter().filter(|s| service.is_none_or(|name| name == s.name));
-    let names: Vec<&str> = drained.filter(has_sessions).map(|service| service.name.as_str()).collect();
-    match names.is_empty() {
-        true => String::new(),
-        false => format!(
-            "; sessions by UDP ({}) do not stay: restart the server on {}, so that its clients begin anew at once",
-            names.join(", "),
-            definitions.me.name
-        ),
-    }
+    let me = &definitions.me.name;
+    let by_udp = names(Protocol::Udp, &SESSIONS, |s| s.track == Track::Sessions).map(|names| {
+        format!(
+            "; sessions by UDP ({names}) stay only with `track: sessions`: restart the server on {me}, so that its clients begin \
+             anew at once"
+        )
+    });
+    let by_tcp = names(Protocol::Tcp, &FURTHER_CONNECTIONS, |s| s.cut_connections).map(|names| {
+        format!(
+            "; further connections of open sessions ({names}: passive transfers, cancelled queries) reach another host: such \
+             clients must connect anew"
+        )
+    });
+    by_udp.into_iter().chain(by_tcp).collect()
 }
 
 /// Refuses to remove the last host that serves a service. A drain of all services is allowed even if the definition gives some to

@@ -18,6 +18,8 @@ use crate::setup;
 const ONE_WAY: [u16; 9] = [67, 68, 137, 138, 162, 514, 2055, 6343, 8125];
 /// First port that the kernel gives to sockets without a chosen one. In service `default`, ports from here on are not servers'.
 const EPHEMERAL: u16 = 32_768;
+/// Pause that a session by UDP must survive, in seconds: tunnels send keep-alives every 10 to 30 s, and one may be lost.
+const SESSION_PAUSE_S: u64 = 60;
 
 /// Socket that receives packets for a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -200,22 +202,26 @@ fn answers_wrong(vip: IpAddr, listener: &Listener, program: &str) -> Warning {
     )
 }
 
-/// Warns of a conntrack timeout that is too short where connections are followed.
-pub fn check_timeouts(definition: &Definition) -> Option<Warning> {
-    let read = |path: &str| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
-    let timeout = read("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established")?;
-    let keepalive = read("/proc/sys/net/ipv4/tcp_keepalive_time")?;
-    let followed = !setup::follow(definition).services.is_empty();
-    (followed && timeout <= keepalive).then(|| {
-        let what = format!(
-            "conntrack forgets a connection that is silent for {timeout} s, so it breaks when its slice moves"
-        );
-        let advice = format!(
-            "sysctl -w net.netfilter.nf_conntrack_tcp_timeout_established=432000, or more than the {keepalive} s of \
-             net.ipv4.tcp_keepalive_time"
-        );
-        Warning::new(what, advice)
-    })
+/// Warns of conntrack's timeouts that are too short where connections or sessions are followed.
+pub fn check_timeouts(definition: &Definition) -> Vec<Warning> {
+    let read =
+        |path: &str| fs::read_to_string(format!("/proc/sys/net/{path}")).ok()?.trim().parse::<u64>().ok();
+    let follow = setup::follow(definition);
+    let keepalive = read("ipv4/tcp_keepalive_time").unwrap_or_default();
+    let timeouts = [
+        (&follow.services, "connection", "tcp_timeout_established", keepalive + 1, 432_000),
+        (&follow.sessions, "session by UDP", "udp_timeout_stream", SESSION_PAUSE_S, 120),
+    ];
+    let too_short = timeouts.into_iter().filter_map(|(followed, what, name, least, usual)| {
+        let timeout = read(&format!("netfilter/nf_conntrack_{name}"))?;
+        (!followed.is_empty() && timeout < least).then(|| {
+            Warning::new(
+                format!("conntrack forgets a {what} that is silent for {timeout} s, so it breaks when its slice moves"),
+                format!("sysctl -w net.netfilter.nf_conntrack_{name}={usual}, or at least {least}: keep-alives come no sooner"),
+            )
+        })
+    });
+    too_short.collect()
 }
 
 #[cfg(test)]
