@@ -87,7 +87,7 @@ fn a_host_that_was_away_gets_the_definition_when_it_returns() -> Result<()> {
     ensure!(lab.host(3).stop_agent()?.success());
     lab.host(3).write_definition(lab.definition())?;
     lab.host(3).start_agent()?;
-    let waits = || Ok(lab.host(3).status()?["problems"].to_string().contains("(other: hosts)"));
+    let waits = || Ok(lab.host(3).status()?["problems"].to_string().contains("(it differs in: hosts)"));
     lab.wait_until("h3 waits", Duration::from_secs(30), waits)?;
     std::thread::sleep(Duration::from_secs(1));
     ensure!(fs::read_to_string(lab.host(3).definition_path())? == lab.definition().to_string());

@@ -64,10 +64,27 @@ fn text(s: &Status, screen: Option<Screen>) -> String {
     parts.retain(|lines| !lines.is_empty());
     let lines = parts.join(&String::new());
     let lines = match screen {
-        Some(screen) => beginning(lines, screen),
+        Some(screen) => beginning(lines.iter().flat_map(|line| broken(line, screen.width)).collect(), screen),
         None => lines,
     };
     lines.into_iter().map(|line| line + "\n").collect()
+}
+
+/// Breaks a sentence that is too long between its words. Rows of tables, which have gaps, stay whole.
+fn broken(line: &str, width: usize) -> Vec<String> {
+    if line.chars().count() <= width || line.trim_start().contains("  ") {
+        return vec![line.into()];
+    }
+    let mut words = line.split(' ');
+    let (mut rows, mut row) = (Vec::new(), words.next().unwrap_or_default().to_owned());
+    for word in words {
+        if row.chars().count() + word.chars().count() >= width {
+            rows.push(std::mem::replace(&mut row, " ".repeat(4)));
+        }
+        row = row + " " + word;
+    }
+    rows.push(row);
+    rows
 }
 
 /// The lines that fit on a screen above the next prompt, and the number of the others.
@@ -133,6 +150,11 @@ fn shares(host: &Host, all: u32, room: usize) -> String {
     for (service, count) in &host.slices {
         by_count.entry(*count).or_default().push(service);
     }
+    let mut groups: Vec<(&u32, &Vec<&String>)> = by_count.iter().rev().collect();
+    // A few services have the same order in every row; of many, the largest shares come first.
+    if host.slices.len() <= NAMES {
+        groups.sort_by_key(|(_, services)| services[0]);
+    }
     let share = |(count, services): (&u32, &Vec<&String>)| {
         let label = match host.slices.len() {
             0..=1 => String::new(),
@@ -144,7 +166,7 @@ fn shares(host: &Host, all: u32, room: usize) -> String {
     };
     let more = " ...";
     let mut text = String::new();
-    for share in by_count.iter().rev().map(share) {
+    for share in groups.into_iter().map(share) {
         if !text.is_empty() && text.len() + share.len() + more.len() > room {
             return text + more;
         }
@@ -280,7 +302,8 @@ mod tests {
         let text = text(&status, Some(SMALL));
         assert!(text.lines().count() < 20, "{text}");
         for line in [
-            "! service-00, service-01, service-02 and 61 others are ill on a, b: connection refused",
+            "! service-00, service-01, service-02 and 61 others are ill on a, b: connection",
+            "     refused",
             "  -> repair one",
             "b is drained of everything",
         ] {
@@ -288,6 +311,16 @@ mod tests {
         }
         assert!(text.contains("  512  50.0 % dns ..."), "{text}");
         assert_eq!(text.matches("refused").count(), 1, "each fact once:\n{text}");
+    }
+
+    #[test]
+    fn a_few_services_have_the_same_order_on_every_host() {
+        let of = |default, web| {
+            let slices = [("default".to_owned(), default), ("web".to_owned(), web)].into();
+            shares(&Host { slices, ..example().hosts.remove(0) }, 1024, WIDTH)
+        };
+        assert_eq!(of(342, 512), "  342  33.4 % default  512  50.0 % web");
+        assert_eq!(of(341, 0), "  341  33.3 % default    0   0.0 % web");
     }
 
     #[test]

@@ -21,8 +21,8 @@ const SETTLES: u32 = 2;
 struct Told(Vec<Problem>);
 
 impl Told {
-    fn add(&mut self, what: Option<String>, advice: &str) {
-        self.0.extend(what.map(|what| Problem::new(what, advice)));
+    fn add(&mut self, kind: &str, what: Option<String>, advice: &str) {
+        self.0.extend(what.map(|what| Problem::new(what, advice).kind(kind)));
     }
 }
 
@@ -50,7 +50,7 @@ impl Snapshot<'_> {
         let keys: BTreeSet<&str> = theirs.collect();
         match keys.is_empty() {
             true => String::new(),
-            false => format!(" (other: {})", keys.into_iter().collect::<Vec<_>>().join(", ")),
+            false => format!(" (it differs in: {})", keys.into_iter().collect::<Vec<_>>().join(", ")),
         }
     }
 
@@ -74,18 +74,18 @@ impl Snapshot<'_> {
         let silence = about_silence(is_split, serves);
         if let Some(hold) = &core.hold {
             let (what, advice) = event_log::explain(hold);
-            match hold {
-                HoldReason::NoLink if !self.path.carrier => told.add(
-                    Some(format!("{} has no carrier, so this host serves nobody", self.path.name)),
+            let (what, advice) = match hold {
+                HoldReason::NoLink if !self.path.carrier => (
+                    format!("{} has no carrier, so this host serves nobody", self.path.name),
                     "check the cable, the switch port and the bond; this host rejoins by itself",
                 ),
-                HoldReason::Deaf => told.add(Some(self.deaf()), &advice),
-                HoldReason::Aside if is_split => told.add(Some(what), silence),
-                HoldReason::Definition { hosts } => told.add(Some(what + &self.differs(hosts)), &advice),
-                _ => told.add(Some(what), &advice),
-            }
+                HoldReason::Deaf => (self.deaf(), &*advice),
+                HoldReason::Aside if is_split => (what, silence),
+                HoldReason::Definition { hosts } => (what + &self.differs(hosts), &*advice),
+                _ => (what, &*advice),
+            };
             let is_unserved = !core.hosts.iter().any(|h| h.alive && h.report.state.serves());
-            told.0.iter_mut().for_each(|it| (it.kind, it.urgent) = ("holds back".into(), is_unserved));
+            told.0.push(Problem::new(what, advice).kind("holds back").urgent_if(is_unserved));
         }
         let names = |hosts: &mut dyn Iterator<Item = &HostStatus>| {
             let names = hosts.map(|h| h.name.as_str()).collect::<Vec<_>>().join(", ");
@@ -140,6 +140,7 @@ impl Snapshot<'_> {
             let spared =
                 services.filter(|s| !h.ineligible.contains_key(*s)).find_map(|s| Some((s, spared(h, s)?)));
             told.add(
+                "last resort",
                 spared.map(|(service, why)| {
                     format!("{} serves {service} because no other host does, though {why}", h.name)
                 }),
@@ -155,24 +156,28 @@ impl Snapshot<'_> {
         let late_ones: Vec<String> =
             aside().filter_map(|h| Some(format!("{} answers {} ms late", h.name, late(h)?))).collect();
         told.add(
+            "late answers",
             (!late_ones.is_empty())
                 .then(|| format!("{}, so no client is served there", late_ones.join(", "))),
             "check the load of that host, its switch port and its queues",
         );
         let deaf = |h: &&HostStatus| h.heard_ms.is_some() && late(h).is_none();
         told.add(
+            "deaf host",
             names(&mut aside().filter(deaf))
                 .map(|hosts| format!("no other machine is heard on {hosts}, so no client is served there")),
             "check the cable, the switch port and the VLAN there",
         );
         let narrow: Vec<&str> = self.agent.exchange.narrow(self.now).collect();
         told.add(
+            "small MTU",
             (!narrow.is_empty())
                 .then(|| format!("frames of more than 500 bytes do not arrive at {}", narrow.join(", "))),
             "check the MTU of that host and of its switch port; clients' large packets are lost there too",
         );
         let joins = |h: &&HostStatus| h.alive && h.report.state == HostState::Joining && !is_other(h);
         told.add(
+            "joining",
             names(&mut others().filter(joins).filter(|h| !named(h)))
                 .map(|hosts| format!("no client is served on {hosts} yet: the agent there is joining")),
             "if that lasts, run `onemac status` there",
@@ -184,7 +189,7 @@ impl Snapshot<'_> {
         let silent = |h: &HostStatus| seen(h).is_none_or(|at| self.now.since(at) > long);
         let device = &self.context.host.interface;
         let unseen = names(&mut others().filter(|h| judge && h.alive && silent(h)));
-        told.add(
+        told.add("no frames", 
             unseen.map(|hosts| {
                 format!("gossip of {hosts} arrives, but no frames of {hosts} arrive on {device}")
             }),
@@ -196,12 +201,14 @@ impl Snapshot<'_> {
         let unheard =
             |h: &&HostStatus| h.heard_ms.is_none() && !unauthenticated(h) && !foreign(h) && !named(h);
         told.add(
+            "never heard",
             names(&mut others().filter(unheard))
                 .map(|hosts| format!("no report from {hosts} since this agent started")),
             "start the agents there, or find the firewall between the gossip addresses",
         );
         let foreign = names(&mut others().filter(|h| foreign(h) && !named(h)));
         told.add(
+            "other protocol",
             foreign.map(|hosts| {
                 format!(
                     "another version of the protocol is in use on {hosts} and waits for this host to stop"
@@ -212,7 +219,7 @@ impl Snapshot<'_> {
         // A host that is heard again has the right secret by now.
         let unread = others().filter(|h| unauthenticated(h) && !h.alive && !named(h));
         let unauthenticated = names(&mut { unread });
-        told.add(
+        told.add("wrong secret", 
             unauthenticated.map(|hosts| format!("datagrams from {hosts} fail authentication")),
             "the secret file there differs from ours: copy the right one to those hosts, then start their agents anew \
              (systemctl restart onemac)",
@@ -222,12 +229,13 @@ impl Snapshot<'_> {
                 "the kernel's lease has expired: this host accepts nothing",
                 "this host's heartbeats do not leave, or no host confirms them: check the gossip network and the log",
             );
-            told.0.push(lapsed.urgent_if(true));
+            told.0.push(lapsed.kind("no lease").urgent_if(true));
         }
         let computes_otherwise = |h: &&HostStatus| h.report.view.is_none() || h.report.view != core.view;
         let with = names(&mut others().filter(|h| h.alive && computes_otherwise(h)));
         let with = with.unwrap_or_else(|| "everyone".into());
         told.add(
+            "no agreement",
             (serves && !core.agreed && self.now.since(self.agent.last_agreed) > self.expiry() * SETTLES)
                 .then(|| {
                     format!("no agreement on the view with {with}: this host takes over no slice until then")
@@ -285,6 +293,7 @@ impl Snapshot<'_> {
         let waits = self.agent.staged().map(|(_, hosts)| hosts).filter(|hosts| !hosts.is_empty());
         let waits = waits.map(|hosts| hosts.into_iter().collect::<Vec<_>>().join(", "));
         told.add(
+            "definition waits",
             waits.map(|hosts| format!("a new definition waits for {hosts}")),
             "copy the file there and run `onemac reload` there; the old definition is in force until then",
         );
@@ -292,6 +301,7 @@ impl Snapshot<'_> {
         let is_newer = |id| id != ours.0 && Some(id) != ours.1;
         let newer = |h: &&HostStatus| h.alive && h.report.staged.is_some_and(is_newer);
         told.add(
+            "definition waits",
             names(&mut others().filter(newer))
                 .map(|hosts| format!("a new definition was read on {hosts}, but not here")),
             "copy the file here and run `onemac reload`; the old definition is in force until then",
@@ -301,7 +311,7 @@ impl Snapshot<'_> {
         let stranger = stranger.map(|address| format!(" (the last one from {address})")).unwrap_or_default();
         // Hosts with another definition send from addresses that ours does not have.
         let is_told = replayed == 0 && self.agent.outsiders().next().is_some();
-        told.add(
+        told.add("refused datagrams", 
             (!is_told && (replayed > 0 || unknown > 0)).then(|| {
                 format!(
                     "this host has refused {forged} forged datagrams, {replayed} replayed ones and {unknown} from \
@@ -311,6 +321,7 @@ impl Snapshot<'_> {
             "another machine sends to the gossip port, or a host's `gossip` address is not the one it sends from",
         );
         told.add(
+            "unreadable messages",
             (unreadable > 0).then(|| format!("this host could not read {unreadable} authentic messages")),
             "run the same version of onemac on every host",
         );

@@ -50,8 +50,8 @@ impl Told<'_> {
                 "{} answers for the shared address {address}: a machine outside the cluster",
                 MacAddr(mac)
             );
-            let advice = "it takes clients from the cluster: remove the address there (a real server: `onemac realserver apply`), \
-                          then clear the router's ARP entry for it";
+            let advice = "it takes clients from the cluster: remove the address there (if it is a real server, run `onemac \
+                          realserver apply` on it), then clear the router's ARP entry for it";
             Problem::new(what, advice).kind("shared address taken").urgent_if(true)
         };
         strangers.into_iter().map(problem).collect()
