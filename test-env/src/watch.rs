@@ -24,6 +24,8 @@ pub struct Signs {
     pub lapses: usize,
     /// Times that a process did not run for as long as its lease lasts.
     pub stalls: usize,
+    /// Times that a host gave its slices up because it took itself for unreached or unanswered.
+    pub yields: usize,
 }
 
 impl Signs {
@@ -32,6 +34,8 @@ impl Signs {
         self.deaths += usize::from(line.contains(" is gone: silent for "));
         self.lapses += usize::from(line.contains("so the kernel stopped accepting"));
         self.stalls += usize::from(line.contains("this process did not run for "));
+        let yields = ["clients do not reach this host, though", "that were asked answer this host any more"];
+        self.yields += usize::from(yields.iter().any(|words| line.contains(words)));
     }
 }
 

@@ -11,8 +11,6 @@ use onemac_test_env::{Lab, Plan};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
-/// Hosts of the cluster.
-const HOSTS: u8 = 4;
 /// Clients of each family, and the time between two queries of a client.
 const CLIENTS: u16 = 100;
 const EVERY: Duration = Duration::from_millis(50);
@@ -47,6 +45,9 @@ struct Options {
     /// Power cuts with each timing.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
     runs: u16,
+    /// The second host of three dies, in place of the first of four.
+    #[arg(long)]
+    second: bool,
     /// One cut, nothing judged.
     #[arg(long)]
     quick: bool,
@@ -56,12 +57,12 @@ struct Options {
 }
 
 fn main() -> Result<()> {
-    let Options { runs, quick, json } = Options::parse();
+    let Options { runs, second, quick, json } = Options::parse();
     let runs = if quick { 1 } else { runs.into() };
     let _line = progress::show();
     let mut missed = false;
     for timing in &TIMINGS {
-        let figures = measure(timing, runs)?;
+        let figures = measure(timing, runs, second)?;
         missed |= figures.median_ms > figures.goal_ms || figures.answered_twice > 0;
         match json {
             true => say!("{}", serde_json::to_string(&figures)?),
@@ -85,8 +86,9 @@ fn main() -> Result<()> {
 }
 
 /// Cuts the power of one host after another, each time once all hosts serve again.
-fn measure(timing: &Timing, runs: usize) -> Result<Figures> {
-    let mut plan = Plan::hosts(HOSTS);
+fn measure(timing: &Timing, runs: usize, second: bool) -> Result<Figures> {
+    let hosts = if second { 3 } else { 4 };
+    let mut plan = Plan::hosts(hosts);
     plan.definition.heartbeat = Some(format!("{}ms", timing.heartbeat_ms));
     plan.definition.lease = Some(format!("{}ms", timing.lease_ms));
     let lab = Lab::start(&plan)?;
@@ -94,7 +96,11 @@ fn measure(timing: &Timing, runs: usize) -> Result<Figures> {
     let (mut healing_ms, mut answered_twice) = (Vec::new(), 0);
     for run in 0..runs {
         progress::part("power cut", run + 1, runs);
-        let victim = lab.host(1 + run % usize::from(HOSTS));
+        let [victim, first] = [run, run + 1].map(|number| lab.host(1 + number % usize::from(hosts)));
+        if second {
+            first.power_off()?;
+            lab.wait_settled()?;
+        }
         let watch = prober.watch(EVERY)?;
         // Each cut falls at another moment of the heartbeat.
         std::thread::sleep(EVERY * 6 + Duration::from_millis(7 * run as u64));
@@ -107,6 +113,9 @@ fn measure(timing: &Timing, runs: usize) -> Result<Figures> {
         healing_ms.push(healed.as_millis());
         answered_twice += log.duplicates().len();
         victim.power_on()?;
+        if second {
+            first.power_on()?;
+        }
         lab.wait_settled()?;
     }
     healing_ms.sort_unstable();

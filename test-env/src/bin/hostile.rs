@@ -1,5 +1,5 @@
-//! Four hosts with the default timing on a machine with faults that are not theirs: no living host may be taken for dead, no
-//! lease may lapse, no number may be lost or answered twice.
+//! Four hosts with the default timing on a machine with faults that are not theirs: no living host may be taken for dead or
+//! for unreached, no lease may lapse, no number may be lost or answered twice.
 //!
 //! Run by hand through `test-env/bench/hostile`.
 
@@ -95,8 +95,9 @@ struct Options {
 struct Figures {
     evils: Vec<String>,
     seconds: f64,
-    /// Counts over all logs: this and the next two.
+    /// Counts over all logs: this and the next three.
     false_deaths: usize,
+    false_yields: usize,
     leases_lapsed: usize,
     stalls: usize,
     /// Agents that were started anew, by the hosts' incarnations: a stalled log loses lines.
@@ -125,6 +126,7 @@ impl Figures {
     fn is_good(&self) -> bool {
         [self.false_deaths, self.leases_lapsed, self.stalls, self.begun_anew, self.lost, self.answered_twice]
             == [0; 6]
+            && self.false_yields == 0
             && self.agents_swapped_kib == 0
             && self.in_the_end == "agreed"
     }
@@ -135,11 +137,12 @@ impl fmt::Display for Figures {
         let evils = if self.evils.is_empty() { "calm".to_owned() } else { self.evils.join("+") };
         writeln!(
             out,
-            "{evils}, {:.0} s: {} leases lapsed, {} false deaths, {} stalls, {} hosts begun anew, \
+            "{evils}, {:.0} s: {} leases lapsed, {} false deaths, {} false yields, {} stalls, {} hosts begun anew, \
              {} numbers of {} lost, {} doubled (goal 0 of each); in the end: {}",
             self.seconds,
             self.leases_lapsed,
             self.false_deaths,
+            self.false_yields,
             self.stalls,
             self.begun_anew,
             self.lost,
@@ -319,6 +322,7 @@ fn measure(options: &Options, evils: &[Evil]) -> Result<Figures> {
         evils: named(evils),
         seconds: (to - from).as_secs_f64(),
         false_deaths: signs.deaths,
+        false_yields: signs.yields,
         leases_lapsed: signs.lapses,
         stalls: signs.stalls,
         begun_anew,
