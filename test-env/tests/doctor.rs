@@ -137,7 +137,8 @@ fn timeouts_of_conntrack_that_break_quiet_clients_in_moves_are_named() -> Result
         let setting = format!("net.netfilter.nf_conntrack_{name}");
         ensure!(!host.onemac(&["status"])?.stdout.contains(&setting));
         host.netns().sysctl(&[(&setting, "5")])?;
-        finds(examine(host, &[])?, &["silent for 5 s", &setting])?;
+        let report = examine(host, &[])?.1.to_string();
+        ensure!(report.contains("silent for 5 s") && report.contains(&setting), "{report}");
         ensure!(host.onemac(&["status"])?.stdout.contains(&setting));
     }
     Ok(())
