@@ -181,6 +181,8 @@ impl Worker {
             // must the directors that take over if this one dies.
             counts_at_once |= self.decide(now);
             let pause = |worked: Duration| match counts_at_once {
+                // A pause would last until the next tick.
+                true if worked * COUNT_PAUSE <= COUNT => Duration::ZERO,
                 true => worked * COUNT_PAUSE_URGENT,
                 false => COUNT.max(worked * COUNT_PAUSE),
             };
