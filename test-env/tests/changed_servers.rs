@@ -219,11 +219,15 @@ fn half_closed_connections_to_a_drained_server_survive_a_director() -> Result<()
     wait_remembered(&lab, 2, "netdev", "inherited4")?;
     lab.host(1).power_off()?;
     lab.wait_settled()?;
-    for reader in &mut readers {
+    // All at once: one after the other, the last ones would be silent for minutes on a busy machine.
+    let read = |reader: &mut Reader| {
         let read = reader.connection.read_exact(&mut vec![0; BYTES]);
-        read.with_context(|| format!("the connection of {} to {} broke", reader.client, reader.server))?;
-    }
-    Ok(())
+        read.with_context(|| format!("the connection of {} to {} broke", reader.client, reader.server))
+    };
+    thread::scope(|scope| {
+        let all: Vec<_> = readers.iter_mut().map(|reader| scope.spawn(move || read(reader))).collect();
+        all.into_iter().try_for_each(|reader| reader.join().expect("no panic"))
+    })
 }
 
 /// A client sends its first segment again and again, and conntrack would send each to the server that got the first.
