@@ -4,13 +4,14 @@
 //! on the wildcard address, and does not ask the kernel for their destination, answers from the host's own address.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use onemac_definition::{Definition, Host, Mode, Protocol};
 
 use super::process::{self, Owner};
+use crate::kernel::sysctl;
 use crate::messages::Warning;
 use crate::setup;
 
@@ -19,7 +20,7 @@ const ONE_WAY: [u16; 9] = [67, 68, 137, 138, 162, 514, 2055, 6343, 8125];
 /// First port that the kernel gives to sockets without a chosen one. In service `default`, ports from here on are not servers'.
 const EPHEMERAL: u16 = 32_768;
 /// Pause that a session by UDP must survive, in seconds: tunnels send keep-alives every 10 to 30 s, and one may be lost.
-const SESSION_PAUSE_S: u64 = 60;
+const SESSION_PAUSE_S: u32 = 60;
 
 /// Socket that receives packets for a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -204,16 +205,14 @@ fn answers_wrong(vip: IpAddr, listener: &Listener, program: &str) -> Warning {
 
 /// Warns of conntrack's timeouts that are too short where connections or sessions are followed.
 pub fn check_timeouts(definition: &Definition) -> Vec<Warning> {
-    let read =
-        |path: &str| fs::read_to_string(format!("/proc/sys/net/{path}")).ok()?.trim().parse::<u64>().ok();
     let follow = setup::follow(definition);
-    let keepalive = read("ipv4/tcp_keepalive_time").unwrap_or_default();
+    let keepalive = sysctl::read("net/ipv4/tcp_keepalive_time").unwrap_or_default();
     let timeouts = [
         (&follow.services, "connection", "tcp_timeout_established", keepalive + 1, 432_000),
         (&follow.sessions, "session by UDP", "udp_timeout_stream", SESSION_PAUSE_S, 120),
     ];
     let too_short = timeouts.into_iter().filter_map(|(followed, what, name, least, usual)| {
-        let timeout = read(&format!("netfilter/nf_conntrack_{name}"))?;
+        let timeout = sysctl::read(&format!("net/netfilter/nf_conntrack_{name}")).ok()?;
         (!followed.is_empty() && timeout < least).then(|| {
             Warning::new(
                 format!("conntrack forgets a {what} that is silent for {timeout} s, so it breaks when its slice moves"),

@@ -124,9 +124,15 @@ struct Figures {
 
 impl Figures {
     fn is_good(&self) -> bool {
-        [self.false_deaths, self.leases_lapsed, self.stalls, self.begun_anew, self.lost, self.answered_twice]
-            == [0; 6]
-            && self.false_yields == 0
+        [
+            self.false_deaths,
+            self.false_yields,
+            self.leases_lapsed,
+            self.stalls,
+            self.begun_anew,
+            self.lost,
+            self.answered_twice,
+        ] == [0; 7]
             && self.agents_swapped_kib == 0
             && self.in_the_end == "agreed"
     }

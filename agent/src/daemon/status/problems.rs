@@ -189,7 +189,8 @@ impl Snapshot<'_> {
         let silent = |h: &HostStatus| seen(h).is_none_or(|at| self.now.since(at) > long);
         let device = &self.context.host.interface;
         let unseen = names(&mut others().filter(|h| judge && h.alive && silent(h)));
-        told.add("no frames", 
+        told.add(
+            "no frames",
             unseen.map(|hosts| {
                 format!("gossip of {hosts} arrives, but no frames of {hosts} arrive on {device}")
             }),
@@ -219,7 +220,8 @@ impl Snapshot<'_> {
         // A host that is heard again has the right secret by now.
         let unread = others().filter(|h| unauthenticated(h) && !h.alive && !named(h));
         let unauthenticated = names(&mut { unread });
-        told.add("wrong secret", 
+        told.add(
+            "wrong secret",
             unauthenticated.map(|hosts| format!("datagrams from {hosts} fail authentication")),
             "the secret file there differs from ours: copy the right one to those hosts, then start their agents anew \
              (systemctl restart onemac)",
@@ -311,7 +313,8 @@ impl Snapshot<'_> {
         let stranger = stranger.map(|address| format!(" (the last one from {address})")).unwrap_or_default();
         // Hosts with another definition send from addresses that ours does not have.
         let is_told = replayed == 0 && self.agent.outsiders().next().is_some();
-        told.add("refused datagrams", 
+        told.add(
+            "refused datagrams",
             (!is_told && (replayed > 0 || unknown > 0)).then(|| {
                 format!(
                     "this host has refused {forged} forged datagrams, {replayed} replayed ones and {unknown} from \
