@@ -163,18 +163,20 @@ fn serving(frame: &[u8]) -> Option<&str> {
     (header.part == Part::Serves).then_some(header.host)
 }
 
-/// Newest message of each host. One of an earlier incarnation still passes: the host's clock went back.
+/// Newest heartbeat of each host. One of an earlier incarnation still passes: the host's clock went back.
 #[derive(Default)]
 struct Newest(BTreeMap<String, Stamp>);
 
 impl Newest {
-    /// Whether a message is later than the newest one, or a piece that belongs to it.
+    /// Whether a message is later than the newest heartbeat, or a piece that belongs to it. A piece may overtake its heartbeat.
     fn is_behind(&mut self, message: &[u8]) -> bool {
         let Some((host, stamp, kind)) = exchange::origin(message) else { return false };
+        let is_piece = kind == Some(exchange::PIECE);
         match self.0.get_mut(host) {
-            Some(newest) if *newest < stamp => *newest = stamp,
             Some(newest) if stamp.incarnation < newest.incarnation => {}
-            Some(newest) => return *newest == stamp && kind == Some(exchange::PIECE),
+            newest if is_piece => return newest.is_none_or(|newest| *newest <= stamp),
+            Some(newest) if *newest < stamp => *newest = stamp,
+            Some(_) => return false,
             None => {
                 if self.0.len() >= SENDERS {
                     self.0.clear();
@@ -225,6 +227,10 @@ mod tests {
         let news = heard.map(|(seq, kind)| newest.is_behind(&message(seq, kind)));
         assert_eq!(news, [true, false, true, true, true, false, false, true, false, true]);
         assert!(!newest.is_behind(b"message"));
+        assert!(
+            newest.is_behind(&message(5, 2)) && newest.is_behind(&message(5, 0)),
+            "a piece has overtaken"
+        );
     }
 
     #[test]
