@@ -412,11 +412,19 @@ impl Exchange {
         let Some(peer) = self.peers.get(to) else { return };
         for (sender, from) in &self.peers {
             let lost = peer.misses(from.tag) == Some(Missing::Everything);
-            if sender != to && lost && self.is_recent(now, from.heard()) && self.is_relay(now, sender, to) {
+            let relays = lost && self.is_recent(now, from.heard()) && self.is_relay(now, sender, to);
+            // An agent that was being replaced has missed the last message of a host that has left, which cannot repeat it.
+            let repeats = peer.misses(from.tag) == Some(Missing::Body) && self.has_just_left(now, from);
+            if sender != to && (relays || repeats) {
                 let messages = from.relay(sender, true);
                 unicasts.extend(messages.map(|messages| Unicast { to: to.into(), messages }));
             }
         }
+    }
+
+    fn has_just_left(&self, now: Time, peer: &Peer) -> bool {
+        let lately = peer.heard().is_some_and(|at| now.since(at) <= self.interval * LATELY);
+        lately && peer.body.as_ref().is_some_and(|body| body.report.state == HostState::Left)
     }
 
     /// Whether most hosts miss many others that we hear. Then all are starting together or overloaded, and relays would make that

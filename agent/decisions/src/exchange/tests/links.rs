@@ -169,3 +169,19 @@ fn a_host_that_no_large_message_reaches_hears_every_change() {
     let narrow: Vec<&str> = net.hosts[0].narrow(at(net.now)).collect();
     assert_eq!(narrow, ["h2"]);
 }
+
+/// The new agent would wait an expiry for the host that has left, and take no slices meanwhile.
+#[test]
+fn an_agent_that_was_being_replaced_gets_the_last_message_of_a_host_that_has_left() {
+    let mut net = Net::new(3);
+    net.heartbeats(20);
+    net.reports[2].state = HostState::Left;
+    net.heartbeat();
+    net.begin_anew(0, 1000);
+    net.reports[0].stamp.seq = 10_000;
+    for _ in 0..3 {
+        net.now += INTERVAL_MS;
+        (0..2).for_each(|host| net.heartbeat_of(host, &Recipients::All));
+    }
+    assert_eq!(net.heard[0].get(&name(2)).map(|(heard, _)| heard.report.state), Some(HostState::Left));
+}
