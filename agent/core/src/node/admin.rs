@@ -48,12 +48,7 @@ impl Node {
         }
         let stays = service.is_none() && matches!(self.phase, Phase::Leaving(_));
         if stays {
-            self.phase = Phase::Serving;
-            self.note(Event::Stays { host: None });
-            if self.is_foreign_served() {
-                // Hosts of another version have taken over meanwhile.
-                self.start_over(self.last_step);
-            }
+            self.serve_again();
         }
         self.admin_changed(stays || before != self.drained);
     }

@@ -56,6 +56,9 @@ impl Node {
         let view = View::new(&self.cluster, members);
         let hosts = view.members.keys().cloned().collect();
         self.note(Event::ViewChanged { view: view.id, hosts });
+        if !self.view_has_all() {
+            self.whole_seq = self.stamp.seq + 1;
+        }
         self.view = Some(view);
         self.agreed = false;
         self.moves_stale = true;

@@ -193,6 +193,18 @@ mod tests {
         assert_eq!(after, [1000, 10_000, 20_000, 100]);
     }
 
+    /// If it stayed aside, the next host would lose its majority, and so on.
+    #[test]
+    fn a_lease_that_ends_beside_a_prompt_majority_is_no_trouble_of_this_host() {
+        for (answered_ago, is_sound) in [(0, true), (800, false)] {
+            let mut node = host(&["a", "c"]);
+            (node.partition, node.lease.granted) = (super::super::Partition::Majority, Some(NOW));
+            answered(&mut node, answered_ago, None);
+            node.guard(NOW, ms(0));
+            assert_eq!((node.incarnation(), node.is_sound()), (8, is_sound));
+        }
+    }
+
     #[test]
     fn with_a_long_lease_a_host_is_sound_for_as_long() {
         let mut node = host(&["a"]);

@@ -119,7 +119,9 @@ impl Node {
             let known = self.long_ago();
             self.peers.insert(name, Peer::from_checkpoint(now, Arc::new(report), false, known));
         }
-        self.view_seq = seq_limit + 1;
+        (self.view_seq, self.whole_seq) = (seq_limit + 1, seq_limit + 1);
+        // The last agent may have heard a majority until now.
+        self.majority_heard = now;
         self.view = Some(View::new(&self.cluster, members));
         self.settle_tables();
         self.view_stale = true;

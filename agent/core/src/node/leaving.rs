@@ -11,7 +11,7 @@ use core::time::Duration;
 use serde::Serialize;
 
 use super::{Action, Checkpoint, Event, Node, Phase, Recipients};
-use crate::report::HostState;
+use crate::report::{HostState, Part};
 use crate::time::Time;
 use crate::view::Member;
 
@@ -37,7 +37,7 @@ pub(super) struct Leave {
     pub since: Time,
     /// Whether no other living host stays.
     pub last: bool,
-    /// Others serve by another definition, so no agreement is possible: this host accepts nothing from now on.
+    /// Others serve by another definition or version, so no agreement is possible: this host accepts nothing from now on.
     pub yields: bool,
 }
 
@@ -86,9 +86,18 @@ impl Node {
     /// Ends a leave that a definition had caused, since the present one names this host and the others serve by it.
     pub(super) fn stay(&mut self) {
         if matches!(self.phase, Phase::Leaving(leave) if leave.cause != Cause::Told) {
-            self.phase = Phase::Serving;
-            self.hold = None;
-            self.note(Event::Stays { host: None });
+            self.serve_again();
+        }
+    }
+
+    /// Takes a leave back.
+    pub(super) fn serve_again(&mut self) {
+        (self.phase, self.hold) = (Phase::Serving, None);
+        (self.view_stale, self.moves_stale) = (true, true);
+        self.note(Event::Stays { host: None });
+        if self.is_foreign_served() {
+            // Hosts of another version have taken over meanwhile.
+            self.start_over(self.last_step);
         }
     }
 
@@ -103,6 +112,9 @@ impl Node {
         if leave.returns() {
             if self.claims_nothing() && self.lived_out() {
                 self.begin(now, self.stamp.incarnation + 1);
+            } else if !last && self.all_living().all(|report| report.definition == self.cluster.definition) {
+                // The hosts that had outvoted this one have changed to its definition.
+                self.stay();
             }
             return;
         }
@@ -112,11 +124,12 @@ impl Node {
         }
     }
 
-    /// Time limit of a leave in which no host takes over: two expiries, long enough for a death in its midst. A host
-    /// without others ends at once.
+    /// Time limit of a leave in which no host takes over: two expiries, long enough for a death in its midst; three if a
+    /// host may take over, which may have to listen for two first. A host without others ends at once.
     pub(super) fn leave_limit(&self) -> Duration {
         let has_others = self.cluster.hosts.keys().any(|host| *host != self.me);
-        if has_others { self.timing.expiry() * 2 } else { Duration::ZERO }
+        let comes = self.all_living().any(|r| r.state != HostState::Leaving && r.part() != Part::None);
+        if has_others { self.timing.expiry() * (2 + u32::from(comes)) } else { Duration::ZERO }
     }
 
     /// Ends this host. If it still holds slices it sends no last report: the others must wait for its lease.

@@ -65,8 +65,9 @@ impl Node {
         }
     }
 
-    /// Whether the hosts that have gone since the last agreement are no majority. Hosts that had gone before answer none of them,
-    /// and if one begins to, it does not count for an expiry. A host that has left or is deaf answers no other.
+    /// Whether the hosts that have gone since the last agreement are no majority, or hold nothing. Hosts that had gone before
+    /// do not count for their leases, and if one returns, not for an expiry. A host that has left or is deaf holds nothing, but its
+    /// last answers may still carry the lease of another.
     fn missing_are_few(&self) -> bool {
         let Some(view) = &self.consensus else { return false };
         let of_view = || self.peers.iter().filter(|(host, _)| view.members.contains_key(*host));
@@ -75,9 +76,9 @@ impl Node {
             HostState::Joining => p.report.deaf,
             state => state == HostState::Left,
         };
-        let missing = missing().filter(|p| !holds_nothing(p));
-        let agreed = missing.clone().all(|p| p.report.view == Some(view.id));
-        agreed && missing.count() * 2 <= self.cluster.hosts.len()
+        let mut holding = missing().filter(|p| !holds_nothing(p)).peekable();
+        let are_few = holding.peek().is_none() || missing().count() * 2 <= self.cluster.hosts.len();
+        are_few && holding.all(|p| p.report.view == Some(view.id))
     }
 
     /// When this host may take over without a majority.
@@ -87,11 +88,15 @@ impl Node {
 
     /// Time before which a host that reports that it hears no majority does not take over; `None` if it need not give that notice.
     /// It must if the last agreement that it knows was one of all hosts ([`Self::missing_are_few`]), and so it must if it knows
-    /// that this host has come to such a view.
+    /// that this host has come to such a view, and has had no other kind since.
     pub(super) fn takes_over_alone_at(&self, peer: &Peer) -> Option<Time> {
-        let has_all = self.view.as_ref().is_some_and(|view| view.members.len() == self.cluster.hosts.len());
-        let gives_notice = has_all && peer.report.state.serves() && peer.answered >= Some(self.entry());
-        peer.heard_majority.filter(|_| gives_notice).map(|basis| basis + self.notice())
+        let knows = self.view_has_all() && peer.answered >= Some(self.whole_seq);
+        peer.heard_majority.filter(|_| knows && peer.report.state.serves()).map(|basis| basis + self.notice())
+    }
+
+    /// Whether no host is missing in our view.
+    pub(super) fn view_has_all(&self) -> bool {
+        self.view.as_ref().is_some_and(|view| view.members.len() == self.cluster.hosts.len())
     }
 
     /// Time for which a host reports that it hears no majority before it takes over from one: by then even a host whose agent
@@ -103,7 +108,9 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{NOW, host, ms, peer};
+    use super::super::testing::{NOW, host, ms, peer, report};
+    use super::super::{Node, Start};
+    use crate::report::HostState;
 
     /// Of four hosts `b` hears some, the rest is dead.
     #[test]
@@ -129,6 +136,49 @@ mod tests {
                 "{living:?} {heard_ago}"
             );
         }
+    }
+
+    /// `b` has given all others up. Those that have left since may have answered the rest until now.
+    #[test]
+    fn hosts_that_hold_nothing_count_among_the_missing_while_one_may_hold_slices() {
+        let cases: [(&[&str], bool); 3] = [(&[], false), (&["c", "d"], false), (&["a", "c", "d"], true)];
+        for (left, may_decide) in cases {
+            let mut node = host(&["a", "c", "d"]);
+            node.note_consensus();
+            node.majority_heard = NOW - ms(500);
+            node.peers.values_mut().for_each(|peer| peer.alive = false);
+            left.iter().for_each(|name| report(&mut node, name).state = HostState::Left);
+            assert_eq!(node.may_decide(NOW), may_decide, "{left:?}");
+        }
+    }
+
+    /// The majority counts on the notice, and the last agent may have begun to give it only just now.
+    #[test]
+    fn an_agent_that_continues_an_incarnation_gives_the_whole_notice() {
+        let mut last = host(&["a", "c"]);
+        last.peers.values_mut().for_each(|peer| peer.heard = NOW - ms(500));
+        last.save_checkpoint();
+        let (checkpoint, lease_until) = (last.checkpoint(), Some(NOW + ms(300)));
+        let Node { me: host, cluster, timing, .. } = last;
+        let node =
+            Node::start(Start { host, cluster, timing, checkpoint, lease_until, ..Start::default() }, NOW);
+        assert_eq!((node.incarnation(), node.may_decide_alone_at()), (7, NOW + node.notice()));
+    }
+
+    /// `a` answers late, and does not know our newest view.
+    #[test]
+    fn a_notice_is_counted_on_in_views_of_all_hosts_that_follow_each_other() {
+        let mut node = host(&["a", "c"]);
+        peer(&mut node, "a").heard_majority = Some(NOW);
+        let mut counts_on_it = |weight, is_alive| {
+            (node.weight, peer(&mut node, "c").alive, node.view_stale) = (weight, is_alive, true);
+            node.update_view();
+            node.takes_over_alone_at(&node.peers["a"]).is_some()
+        };
+        assert_eq!(
+            [counts_on_it(2, true), counts_on_it(2, false), counts_on_it(2, true)],
+            [true, false, false]
+        );
     }
 
     #[test]

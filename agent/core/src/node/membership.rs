@@ -54,7 +54,7 @@ pub(super) struct Peer {
     pub basis: Option<Time>,
     /// [`Self::basis`] at its last report by which it heard a majority, if it hears none.
     pub heard_majority: Option<Time>,
-    /// Start of the time in which its answers have come without a gap as long as a lease.
+    /// Start of the time in which it has been alive, and its answers have come without a gap as long as a lease.
     pub constant_since: Time,
 }
 
@@ -124,15 +124,20 @@ impl Node {
         let basis = basis.max(same_incarnation.and_then(|o| o.basis));
         let before = same_incarnation.filter(|_| report.candidate);
         let heard_majority = before.and_then(|o| if o.report.candidate { o.heard_majority } else { o.basis });
+        // A host that stays aside answers too, but others agree without it.
         let constant_since = same_incarnation
-            .filter(|o| o.basis.is_some_and(|b| b + self.timing.lease > now))
+            .filter(|o| o.alive && o.basis.is_some_and(|b| b + self.timing.lease > now))
             .map_or(now, |o| o.constant_since);
         // A deaf host has started a new incarnation, holds nothing, and will begin to listen anew.
         let deaf = report.deaf && report.state == HostState::Joining && !self.broken(Broken::DeafAwaited);
         let alive = report.state != HostState::Left && !deaf;
         let lost = report.deaf && old.is_some_and(|o| o.lost);
-        let back = old.filter(|o| now.since(o.heard) < self.timing.silence()).map_or(now, |o| o.back);
+        let back = old.filter(|o| now.since(o.heard) < self.timing.silence()).map(|o| o.back);
         let was_alive = old.filter(|o| o.alive && deaf).map(|o| Arc::clone(&o.report));
+        if back.is_none() {
+            self.orphans.forget_lists_of(&report.host, self.stamp.seq + 1);
+            self.moves_stale = true;
+        }
         if let Some(before) = was_alive {
             self.record_death(now, &before);
             self.note(Event::HostDeaf { host: before.host.clone() });
@@ -141,7 +146,7 @@ impl Node {
             report,
             stamp,
             heard: now,
-            back,
+            back: back.unwrap_or(now),
             alive,
             lost,
             unheard: false,

@@ -135,6 +135,8 @@ pub struct Node {
     outsiders: BTreeMap<String, Outsider>,
     /// This agent has served since the link came up, so it has heard all living hosts.
     has_served: bool,
+    /// The last agent has crashed and this one has not served yet: other hosts' agents may have crashed as well.
+    follows_crash: bool,
     unauthenticated: BTreeMap<String, Time>,
     /// Configured hosts that serve with another secret, with the time when that was last heard.
     serve_apart: BTreeMap<String, Time>,
@@ -153,6 +155,8 @@ pub struct Node {
     view_stale: bool,
     /// The number of our first report that carries `view`.
     view_seq: u64,
+    /// The same for the first of the views with all hosts that we have had in a row.
+    whole_seq: u64,
     /// The number of our last report before the last heartbeat; only the computation of tables depends on it.
     #[serde(skip)]
     before_beat: u64,
@@ -261,7 +265,10 @@ impl Node {
             Some(checkpoint) if node.can_resume(now, &checkpoint, start.lease_until) => {
                 node.resume_from(now, *checkpoint, start.lease_until);
             }
-            _ => node.begin(now, incarnation),
+            _ => {
+                node.follows_crash = !node.held.is_empty();
+                node.begin(now, incarnation);
+            }
         }
         node
     }
@@ -404,7 +411,9 @@ impl Node {
         let is_heard =
             |p: &Peer| p.alive && p.answered.is_some() && now.since(p.heard) < self.timing.silence();
         let hears = self.peers.values().any(is_heard);
-        if why == Event::LeaseLapsed && was_awake && hears && gap < self.timing.silence() {
+        // Nor is it if a majority answers promptly, and some of it is on probation.
+        let waits = self.partition == Partition::Majority && !self.wants_answers(now);
+        if why == Event::LeaseLapsed && was_awake && hears && !waits && gap < self.timing.silence() {
             self.was_in_trouble(now);
         }
         self.note(why);
@@ -475,7 +484,7 @@ impl Node {
             Phase::Left => return,
             Phase::Joining { since } => self.try_to_serve(now, since),
             // A leaving host that has handed over only waits for its connections to end.
-            Phase::Leaving(_) if self.claims_nothing() => {}
+            Phase::Leaving(_) if self.claims_nothing() => self.yield_to_other_version(),
             Phase::Serving | Phase::Leaving(_) => {
                 if self.give_way(now) {
                     return;
@@ -531,7 +540,7 @@ impl Node {
                 self.candidate_since = None;
                 self.miss(now);
                 self.phase = Phase::Serving;
-                self.has_served = true;
+                (self.has_served, self.follows_crash) = (true, false);
                 self.view_stale = true;
             }
         }

@@ -40,7 +40,7 @@ impl Node {
         self.handed.retain(|_, handed| !handed.is_empty());
         let Stamp { incarnation, seq } = self.stamp;
         let ours = |seq| rename(&self.me, Stamp { incarnation, seq }).seq;
-        self.view_seq = ours(self.view_seq);
+        (self.view_seq, self.whole_seq) = (ours(self.view_seq), ours(self.whole_seq));
         self.before_beat = ours(self.before_beat + 1) - 1;
         self.lease.first = self.lease.first.map(ours);
         // A report that no host can answer any more has the same number as the next one.

@@ -78,6 +78,14 @@ impl Orphans {
         self.listed.clear();
     }
 
+    /// Drops the lists of a host that was silent: it may have taken our slices over meanwhile, and opened connections in them.
+    pub(super) fn forget_lists_of(&mut self, host: &str, next_seq: u64) {
+        if !self.slices.is_empty() {
+            self.new_round(next_seq);
+            self.listed.remove(host);
+        }
+    }
+
     /// Continues an incarnation of another agent, all of whose requests had numbers below `seq_limit`.
     pub(super) fn resume(&mut self, seq_limit: u64, slices: Claims, until: Time) {
         (self.round, self.slices, self.until) = (seq_limit + 1, slices, until);
@@ -317,6 +325,22 @@ mod tests {
         node.begin(Time::default(), 6);
         assert_eq!(node.list_round(), Stamp { incarnation: 6, seq: 0 });
         assert_eq!(*node.orphans.slices(), claims());
+    }
+
+    /// The host may have taken the slice over in a partition, and have given it back already.
+    #[test]
+    fn the_list_of_a_host_that_was_silent_counts_no_more() {
+        use super::super::testing::{NOW, host, ms, peer};
+        for (silent_ms, counts) in [(399, true), (400, false)] {
+            let mut node = host(&["a"]);
+            node.orphans.slices = claims();
+            node.orphans.listed.insert("a".into(), claims());
+            let (round, a) = (node.list_round(), peer(&mut node, "a"));
+            a.heard = NOW - ms(silent_ms);
+            let (report, stamp) = (a.report.clone(), Stamp { seq: 11, ..a.stamp });
+            node.hear(NOW, crate::report::Heard { report, stamp, acknowledged: None });
+            assert_eq!((node.needs_list("a", "dns", SLICE), !node.is_late(round)), (counts, counts));
+        }
     }
 
     /// A new owner of sessions asks for lists after a planned move too.

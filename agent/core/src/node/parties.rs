@@ -81,13 +81,15 @@ impl Node {
     }
 
     /// Whether this host still has to listen for hosts of another definition, which are heard later than those that ours names.
-    /// If a host of our definition serves, the others wait for it; if one of theirs does, no client waits for us.
+    /// If a host of our definition serves, the others wait for it; if one of theirs does, no client waits for us. The kernel
+    /// of a crashed one says nothing, and accepts until its lease ends.
     pub(super) fn listens_for_outsiders(&self, now: Time, since: Time) -> bool {
         let ours = self.cluster.definition;
         let serves = |by_ours| {
             self.all_living().any(|r| (r.definition == ours) == by_ours && r.part() == Part::Serves)
         };
-        let enough = if serves(false) { self.expiry() } else { self.timing.heartbeat * UNDERSTOOD };
+        let long = serves(false) || self.follows_crash;
+        let enough = if long { self.expiry() } else { self.timing.heartbeat * UNDERSTOOD };
         !self.has_served && now.since(since) < enough && !serves(true)
     }
 

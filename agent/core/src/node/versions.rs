@@ -5,14 +5,15 @@
 //!
 //! 1. A joining host waits for as long as a host of another version serves, or one of a newer version is about to.
 //! 2. A host that hears another version serves only after it has been a candidate for an expiry.
-//! 3. Where both serve, since they could not hear each other before, the older version gives way.
+//! 3. A leaving host that has handed over takes nothing again once a host of another version is about to serve.
+//! 4. Where both serve, since they could not hear each other before, the older version gives way.
 
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use serde::Serialize;
 
-use super::Node;
+use super::{Node, Phase};
 use crate::report::{Part, Stamp};
 use crate::time::Time;
 
@@ -59,9 +60,17 @@ impl Node {
         self.other_version(|f| f.part == Part::Serves || f.newer && f.part == Part::Candidate)
     }
 
-    /// Whether hosts of another version serve now.
+    /// Whether hosts of another version serve, or are about to.
     pub(super) fn is_foreign_served(&self) -> bool {
-        !self.other_version(|f| f.part == Part::Serves).is_empty()
+        !self.other_version(|f| f.part != Part::None).is_empty()
+    }
+
+    /// Keeps a leaving host without slices from serving as the last one: hosts of another version do not wait for it.
+    pub(super) fn yield_to_other_version(&mut self) {
+        let yields = self.is_foreign_served();
+        if let Phase::Leaving(leave) = &mut self.phase {
+            leave.yields |= yields;
+        }
     }
 
     /// The hosts of a newer version that serve too, and to which a host that serves gives way.

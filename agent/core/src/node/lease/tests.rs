@@ -75,7 +75,7 @@ fn the_lease_of_a_majority_ends_before_a_host_without_one_takes_over() {
     {
         let mut node = host(&["a", "c"]);
         node.update_view();
-        node.view_seq = if gives_notice { 0 } else { u64::MAX };
+        node.whole_seq = if gives_notice { 0 } else { u64::MAX };
         let a = peer(&mut node, "a");
         (a.basis, a.heard_majority) = (Some(NOW - ms(ago)), Some(NOW - ms(ago)));
         Arc::make_mut(&mut a.report).candidate = true;

@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use super::super::testing::{NOW, host, ms, peer, report, set};
 use super::*;
-use crate::report::More;
+use crate::report::{More, Stamp};
 
 fn leaves(node: &Node) -> Leave {
     match node.phase {
@@ -77,4 +77,28 @@ fn who_serves_last_is_marked_where_all_know_that_rule() {
     node.view_stale = true;
     node.update_view();
     assert_eq!(marked(&node), ["a", "b"], "who joins does not serve");
+}
+
+/// With hosts missing, a joining host listens for two expiries.
+#[test]
+fn a_leaving_host_waits_longer_for_one_that_is_about_to_serve() {
+    let mut node = busy(&["a"]);
+    report(&mut node, "a").state = HostState::Joining;
+    assert_eq!(node.leave_limit(), node.expiry() * 2);
+    report(&mut node, "a").candidate = true;
+    assert_eq!(node.leave_limit(), node.expiry() * 3);
+    report(&mut node, "a").state = HostState::Serving;
+    assert_eq!(node.leave_limit(), node.expiry() * 3, "it has yet to take over");
+}
+
+#[test]
+fn a_leaving_host_does_not_serve_as_the_last_one_beside_hosts_of_another_version() {
+    for (part, takes) in [(Part::None, true), (Part::Candidate, false), (Part::Serves, false)] {
+        let mut node = busy(&["a"]);
+        peer(&mut node, "a").alive = false;
+        node.majority_heard = NOW - ms(5000);
+        node.hear_foreign(NOW, "a".into(), Stamp { incarnation: 2, seq: 1 }, part, true);
+        node.step(NOW, false);
+        assert_eq!(!node.held["dns"].accepted.is_empty(), takes, "{part:?}");
+    }
 }

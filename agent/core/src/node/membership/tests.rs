@@ -89,6 +89,15 @@ fn what_a_report_acknowledges() {
     }
 }
 
+/// Others may have agreed without it meanwhile, and take over because the hosts that they miss are no majority.
+#[test]
+fn a_host_that_has_answered_while_it_stayed_aside_is_on_probation() {
+    let mut node = host(&["a", "c"]);
+    says(&mut node, "a", Some(stamp(7, 50)), |r| (r.deaf, r.state) = (true, HostState::Joining));
+    says(&mut node, "a", Some(stamp(7, 50)), |r| r.deaf = false);
+    assert_eq!(peer(&mut node, "a").constant_since, NOW);
+}
+
 #[test]
 fn answers_have_a_gap_after_a_lease_and_a_silence_means_something_after_half_of_one() {
     for (answered, heard, constant_since, back) in

@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use super::super::testing::{NOW, OURS, host, peer, report, set};
+use super::super::testing::{NOW, OURS, host, ms, peer, report, set};
 use super::super::{Node, Phase};
 use super::*;
 use crate::report::{Heard, HostState, More, Stamp};
@@ -78,6 +78,21 @@ fn neither_the_dead_nor_who_is_on_its_way_to_our_definition_is_made_way_for() {
     }
 }
 
+/// It would otherwise serve nobody until its last connection has ended.
+#[test]
+fn an_outvoted_host_serves_again_when_the_others_change_to_its_definition() {
+    let mut node = host(&["a", "c"]);
+    node.held.entry("dns".into()).or_default().moving = set(&[1]);
+    ["a", "c"].iter().for_each(|name| report(&mut node, name).definition = OTHER);
+    for (changes, state) in [("", HostState::Leaving), ("a", HostState::Leaving), ("c", HostState::Serving)] {
+        if !changes.is_empty() {
+            report(&mut node, changes).definition = OURS;
+        }
+        node.step(NOW, false);
+        assert_eq!(node.state(), state, "{changes}");
+    }
+}
+
 /// An old file came back: it names only this host, and the others have long had another one.
 #[test]
 fn a_host_waits_for_others_that_its_definition_does_not_name() {
@@ -116,4 +131,17 @@ fn a_host_waits_for_others_that_its_definition_does_not_name() {
     assert!(node.yields());
     let slices = node.target("dns", true);
     assert_eq!((slices.accepted, slices.moving), (SliceSet::new(), set(&[1, 2])), "its connections stay");
+}
+
+/// All agents were killed, and this one starts by a file that names no other host.
+#[test]
+fn after_a_crash_a_host_outwaits_the_leases_of_hosts_that_it_does_not_know() {
+    for (crashed, listens_ms) in [(false, 400), (true, 870)] {
+        let Node { me: host, cluster, timing, .. } = host(&[]);
+        let leftover = crashed.then(|| ("dns".into(), Default::default())).into_iter().collect();
+        let start = super::super::Start { host, cluster, timing, leftover, ..Default::default() };
+        let node = Node::start(start, NOW);
+        let listens = |after| node.listens_for_outsiders(NOW + ms(after), NOW);
+        assert!(listens(listens_ms - 1) && !listens(listens_ms), "{crashed}");
+    }
 }
