@@ -35,6 +35,9 @@ fn story(rule: &str) -> Option<(Vec<Planned>, Config)> {
         "confirmed-renewals" => {
             Some((vec![at(4000, Fault::NoRenewals { host: 1, ms: 4000 })], config(4, Partition::Serve)))
         }
+        "deaf-unawaited" => {
+            Some((vec![at(4000, Fault::Deaf { host: 1, ms: 4000 })], config(4, Partition::Serve)))
+        }
         _ => None,
     }
 }

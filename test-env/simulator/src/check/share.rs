@@ -4,6 +4,7 @@
 //! The check covers runs whose faults can all be blamed on one host, or are no faults at all, from the first fault on, if the
 //! cluster was whole by then, until everything heals.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use onemac_core::node::{Event as Decision, Partition};
@@ -14,6 +15,7 @@ use crate::config::{Config, Kind, slowest};
 use crate::fault::{Fault, Hosts, Planned};
 use crate::mask::Mask;
 use crate::name::name;
+use crate::network::Damage;
 use crate::whole::is_whole;
 use crate::world::{Host, Moved, Violation, World};
 
@@ -37,6 +39,9 @@ pub struct Share {
     armed: bool,
     /// Hosts that must not lose anything now.
     whole: Hosts,
+    /// Faults that may cost other hosts their leases, and the leases that each has lost; nothing else is checked in such a run.
+    costly: usize,
+    lost: BTreeMap<usize, usize>,
     /// Time of the last beginning or end of a fault.
     stirred: At,
     /// For each unserved slice, since when it is, and whether it belongs to the faulty host's share.
@@ -78,7 +83,8 @@ impl Share {
         // A host that has just lost the majority reports that before it takes over any slices.
         let notice = if some_leave { t.silence() } else { Duration::ZERO };
         let (bound, gap) = (slowest(t.expiry() + t.heartbeat * 6), slowest(t.heartbeat * 2 + notice));
-        Share { of, bound, gap, ..Share::default() }
+        let costly = plan.iter().filter(|p| is_late_both_ways(config, &p.fault)).count();
+        Share { of, costly, bound, gap, ..Share::default() }
     }
 
     /// Notes that a fault or an operator's action is about to begin or end. The check starts if the cluster was whole before.
@@ -130,13 +136,17 @@ impl Share {
             self.ends(host);
         }
         if matches!(decision, Decision::Started { .. }) && self.spares(host) {
-            self.breaks(now, format!("{} begins a new incarnation", name(host)));
+            let lost = self.lost.entry(host).or_default();
+            *lost += 1;
+            if *lost > self.costly {
+                self.breaks(now, format!("{} begins a new incarnation", name(host)));
+            }
         }
     }
 
     /// Notes that a host has closed on connections of these slices.
     pub fn closed(&mut self, host: usize, cut: &Mask, now: At) {
-        if self.spares(host) {
+        if self.spares(host) && self.costly == 0 {
             let slices: Vec<u32> = cut.iter().collect();
             self.breaks(now, format!("{} closes on its connections of {slices:?}", name(host)));
         }
@@ -150,6 +160,9 @@ impl Share {
         }
         if let Some(found) = self.found.take() {
             return Err(found);
+        }
+        if self.costly > 0 {
+            return Ok(());
         }
         let open = |host: &Host| host.kernel.is_open(host.clock.read(world.now));
         for (i, host) in world.hosts.iter().enumerate() {
@@ -214,6 +227,14 @@ impl Share {
             Of::None | Of::Operator => None,
         }
     }
+}
+
+/// Whether a host is more than 0.4 leases late in both directions: its word that it stays aside may come after its notice has
+/// ended, so the others may lose their leases once.
+fn is_late_both_ways(config: &Config, fault: &Fault) -> bool {
+    let is_late =
+        |d: &Damage| (d.late_ms + d.jitter_ms + d.burst_ms) * MS > nanos(config.timing.lease) * 2 / 5;
+    matches!(fault, Fault::Port { into, out, .. } if is_late(into) && is_late(out))
 }
 
 /// Whether two faults lie within two leases of each other: a host that goes deaf and dies before it can report it costs the

@@ -244,7 +244,8 @@ impl World {
         }
         self.operator(host, Input::Weight(weight));
         let h = &mut self.hosts[host];
-        h.checkpoint = None;
+        // An agent that is being restarted has missed these commands.
+        h.forget();
         let outdated = h.other_definition || h.version < version;
         h.version = version;
         if outdated && h.node.is_some() {

@@ -160,6 +160,11 @@ impl Host {
         self.node.as_ref().is_some_and(|n| n.state() == HostState::Leaving)
     }
 
+    /// Removes the last agent's checkpoint, and the commands that it has kept for the next one.
+    pub(super) fn forget(&mut self) {
+        (self.checkpoint, self.run_files.decided) = (None, Decided::default());
+    }
+
     /// Whether an agent runs and is not stopped.
     pub fn awake(&self, now: At) -> bool {
         self.node.is_some() && self.paused_until <= now
@@ -402,12 +407,14 @@ impl World {
 
     /// Lets the service device receive a frame. The agent is told of it once a heartbeat; a stopped one, when it continues.
     pub(super) fn framed(&mut self, host: usize) {
-        let heartbeat = self.config.timing.heartbeat;
         let h = &mut self.hosts[host];
         if h.node.is_none() || self.now < h.frames_from {
             return;
         }
-        h.frames_from = self.now + h.clock.lasts(heartbeat);
+        // On a fixed grid, as in the program: a frame that comes a little early still counts.
+        let heartbeat = h.clock.lasts(self.config.timing.heartbeat);
+        h.frames_from =
+            if self.now < h.frames_from + heartbeat { h.frames_from } else { self.now } + heartbeat;
         match h.paused_until > self.now {
             true => h.answers.push(Input::Frame),
             false => self.feed(host, Input::Frame),
