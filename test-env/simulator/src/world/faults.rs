@@ -28,9 +28,7 @@ impl World {
             Fault::Start { host, incarnation } => self.start(host, incarnation),
             Fault::Leave { host } => self.operator(host, Input::Leave),
             Fault::Command { host, command } => self.command(host, command),
-            Fault::Ill { host, service, .. } => self.ill(host, service, true),
             Fault::Pause { host, ms, kernel_goes_on } => self.pause(host, ms, kernel_goes_on),
-            Fault::Cut { .. } | Fault::Link { .. } | Fault::Narrow { .. } => self.link(&fault, true),
             Fault::Weather { loss, doubles, slow_ms } => {
                 (self.network.loss, self.network.doubles) = (loss, doubles);
                 self.network.slow_us = slow_ms * 1000;
@@ -47,16 +45,6 @@ impl World {
             Fault::NoRenewals { host, ms } => {
                 self.hosts[host].kernel.no_renewals_until = self.now + ms * MS;
             }
-            Fault::Port { host, into, out, .. } => self.hosts[host].port = (into, out),
-            Fault::Unplug { host, gossip_too, .. } => self.plug(host, false, gossip_too),
-            Fault::Deaf { host, .. } => self.hosts[host].deaf += 1,
-            Fault::Mute { host, .. } => self.hosts[host].mute += 1,
-            Fault::Unreached { host, by_nobody, .. } => {
-                self.hosts[host].unreached += 1;
-                self.hosts[host].off_the_wire += u32::from(by_nobody);
-            }
-            Fault::HalfDeaf { host, .. } => self.hosts[host].unreached6 += 1,
-            Fault::Muffled { host, .. } => self.hosts[host].muffled += 1,
             Fault::Replay { of, to, ms } => self.replay(of, to, ms),
             Fault::WallClock { host } => self.hosts[host].kernel.jumped = true,
             Fault::NoCheckpoint { host, ms, removed } => {
@@ -66,17 +54,13 @@ impl World {
                     h.checkpoint = None;
                 }
             }
-            Fault::AnswersVanish { host, .. } => self.hosts[host].answers_vanish = Some(self.now),
             Fault::Edit { host, definition } => self.hosts[host].file = definition,
             Fault::Stage { host, definition } => self.stage(host, definition, false),
             Fault::Apply { host, definition } => self.apply(host, definition),
             Fault::Stranger { named, has_secret } => self.stranger_starts(named, has_secret),
-            Fault::ForeignOwner { .. } => self.foreign_owners += 1,
             Fault::Upgrade { host } => self.upgrade(host),
-            Fault::Restart { host } => {
-                let agent = self.hosts[host].agent;
-                self.restart(host, agent);
-            }
+            Fault::Restart { host } => self.restart(host, self.hosts[host].agent),
+            _ => self.turn(&fault, true),
         }
     }
 
@@ -84,24 +68,45 @@ impl World {
     pub(super) fn mend(&mut self, i: usize) {
         self.show(|observer, world| observer.stirs(world));
         let fault = self.plan[i].fault.clone();
-        match fault {
-            Fault::Cut { .. } | Fault::Link { .. } | Fault::Narrow { .. } => self.link(&fault, false),
-            Fault::Port { host, .. } => self.hosts[host].port = Default::default(),
-            Fault::Unplug { host, gossip_too, .. } => self.plug(host, true, gossip_too),
-            Fault::Ill { host, service, .. } => self.ill(host, service, false),
-            Fault::Deaf { host, .. } => self.hosts[host].deaf -= 1,
-            Fault::Mute { host, .. } => self.hosts[host].mute -= 1,
-            Fault::Unreached { host, by_nobody, .. } => {
-                self.hosts[host].unreached -= 1;
-                self.hosts[host].off_the_wire -= u32::from(by_nobody);
+        self.turn(&fault, false);
+        self.tell(|| format!("the end of: {fault:?}"));
+    }
+
+    /// Begins or ends a fault that lasts.
+    fn turn(&mut self, fault: &Fault, begins: bool) {
+        let count = |faults: &mut u32| *faults = if begins { *faults + 1 } else { *faults - 1 };
+        let none = Damage::default();
+        match *fault {
+            Fault::Cut { from, to, .. } => self.link(from, to, Damage { loss: 1000, ..none }, begins),
+            Fault::Link { from, to, loss, late_ms, .. } => {
+                self.link(from, to, Damage { loss, late_ms, ..none }, begins)
             }
-            Fault::HalfDeaf { host, .. } => self.hosts[host].unreached6 -= 1,
-            Fault::Muffled { host, .. } => self.hosts[host].muffled -= 1,
-            Fault::AnswersVanish { host, .. } => self.hosts[host].answers_vanish = None,
-            Fault::ForeignOwner { .. } => self.foreign_owners -= 1,
+            Fault::Narrow { from, to, bytes, .. } => {
+                self.link(from, to, Damage { largest: bytes, ..none }, begins)
+            }
+            Fault::Port { host, into, out, .. } => {
+                self.hosts[host].port = if begins { (into, out) } else { (none, none) }
+            }
+            Fault::Unplug { host, gossip_too, .. } => self.plug(host, !begins, gossip_too),
+            Fault::Ill { host, service, .. } => {
+                count(&mut self.hosts[host].ill[service]);
+                self.tell_health(host, service);
+            }
+            Fault::Deaf { host, .. } => count(&mut self.hosts[host].deaf),
+            Fault::Mute { host, .. } => count(&mut self.hosts[host].mute),
+            Fault::Unreached { host, by_nobody, .. } => {
+                let h = &mut self.hosts[host];
+                [&mut h.unreached]
+                    .into_iter()
+                    .chain(by_nobody.then_some(&mut h.off_the_wire))
+                    .for_each(count);
+            }
+            Fault::HalfDeaf { host, .. } => count(&mut self.hosts[host].unreached6),
+            Fault::Muffled { host, .. } => count(&mut self.hosts[host].muffled),
+            Fault::AnswersVanish { host, .. } => self.hosts[host].answers_vanish = begins.then_some(self.now),
+            Fault::ForeignOwner { .. } => count(&mut self.foreign_owners),
             _ => {}
         }
-        self.tell(|| format!("the end of: {fault:?}"));
     }
 
     /// Gives an agent an operator's command; a stopped one does not get it.
@@ -111,14 +116,12 @@ impl World {
         }
     }
 
-    fn ill(&mut self, host: usize, service: usize, begins: bool) {
-        let reasons = &mut self.hosts[host].ill[service];
-        *reasons = if begins { *reasons + 1 } else { *reasons - 1 };
-        self.tell_health(host, service);
+    pub(super) fn tell_healths(&mut self, host: usize) {
+        (0..self.config.services.len()).for_each(|service| self.tell_health(host, service));
     }
 
     /// Tells the agent of a host the result of the health check, if it has changed.
-    pub(super) fn tell_health(&mut self, host: usize, service: usize) {
+    fn tell_health(&mut self, host: usize, service: usize) {
         let ill = self.hosts[host].ill[service] > 0;
         let service = self.config.services[service].name.clone();
         let known = |node: &Node| node.as_member().ill.contains(&service);
@@ -139,14 +142,7 @@ impl World {
         }
     }
 
-    fn link(&mut self, fault: &Fault, begins: bool) {
-        let none = Damage::default();
-        let (from, to, trouble) = match *fault {
-            Fault::Cut { from, to, .. } => (from, to, Damage { loss: 1000, ..none }),
-            Fault::Link { from, to, loss, late_ms, .. } => (from, to, Damage { loss, late_ms, ..none }),
-            Fault::Narrow { from, to, bytes, .. } => (from, to, Damage { largest: bytes, ..none }),
-            _ => return,
-        };
+    fn link(&mut self, from: Hosts, to: Hosts, trouble: Damage, begins: bool) {
         let all = self.config.hosts;
         let is_in = |hosts: Hosts, i: usize| hosts & (1 << i) != 0;
         for a in (0..all).filter(|&a| is_in(from, a)) {
@@ -229,9 +225,7 @@ impl World {
             self.next_work(host);
         }
         self.operator(host, Input::Link { up: true });
-        for service in 0..self.config.services.len() {
-            self.tell_health(host, service);
-        }
+        self.tell_healths(host);
     }
 
     /// Does the work of an operator who restores the normal state of a host.

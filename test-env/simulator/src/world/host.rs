@@ -259,9 +259,7 @@ impl World {
             self.feed(host, Input::Link { up: false });
         }
         // A check has a result at once: an agent that continues its incarnation may know an old one.
-        for service in 0..self.config.services.len() {
-            self.tell_health(host, service);
-        }
+        self.tell_healths(host);
     }
 
     /// Kills the agent; of its requests to the kernel, only the first may still be carried out.
@@ -494,8 +492,6 @@ impl World {
         }
         let up = !self.hosts[host].unplugged;
         self.feed(host, Input::Link { up });
-        for service in 0..self.config.services.len() {
-            self.tell_health(host, service);
-        }
+        self.tell_healths(host);
     }
 }
