@@ -1,6 +1,7 @@
 //! The command line. One table for the parser, `--help`, the completions and the manual page.
 
 use std::net::IpAddr;
+use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
@@ -54,6 +55,14 @@ pub struct RunDir {
     /// The run directory of the agent.
     #[arg(long, value_name = "DIR", default_value = DEFAULT_RUN_DIR)]
     pub run_dir: PathBuf,
+}
+
+impl Deref for RunDir {
+    type Target = PathBuf;
+
+    fn deref(&self) -> &PathBuf {
+        &self.run_dir
+    }
 }
 
 /// The commands.

@@ -6,10 +6,11 @@
 use std::collections::VecDeque;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use clap::ValueEnum;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -163,10 +164,10 @@ impl News {
 }
 
 /// Last events of this agent. Clones share them.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Events(Arc<Shared>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Shared {
     cluster: String,
     reporter: String,
@@ -177,14 +178,14 @@ struct Shared {
     last: watch::Sender<u64>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Kept {
     last: u64,
     events: VecDeque<Event>,
 }
 
 impl Events {
-    /// Creates an empty list of events.
+    #[cfg(test)]
     pub fn new(cluster: &str, reporter: &str) -> Self {
         Self::with(cluster, reporter, VecDeque::new())
     }
@@ -192,7 +193,7 @@ impl Events {
     /// Creates the list with the events of the agent that this program has replaced, if it has.
     pub fn open(run_dir: &Path, cluster: &str, reporter: &str) -> Self {
         let file = path(run_dir);
-        let handed_over = fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let handed_over = files::read(&file);
         let _ = fs::remove_file(&file);
         Self::with(cluster, reporter, handed_over.unwrap_or_default())
     }
@@ -209,11 +210,9 @@ impl Events {
     /// Leaves the events to the program that takes this one's place, or removes them again.
     pub fn hand_over(&self, run_dir: &Path, whether: bool) {
         let file = path(run_dir);
-        match serde_json::to_vec(&self.kept().events) {
-            // Without the file the new agent lacks only the earlier events.
-            Ok(bytes) if whether => drop(files::replace(&file, &bytes)),
-            _ => drop(fs::remove_file(&file)),
-        }
+        // Without the file the new agent lacks only the earlier events.
+        let _ =
+            if whether { files::write(&file, &self.0.kept.lock().events) } else { fs::remove_file(&file) };
     }
 
     /// Returns the number before that of this agent's first event.
@@ -223,7 +222,7 @@ impl Events {
 
     /// Returns the number of the last event.
     pub fn last(&self) -> u64 {
-        self.kept().last
+        self.0.kept.lock().last
     }
 
     /// Writes the event to the log and keeps it.
@@ -253,7 +252,7 @@ impl Events {
         text.truncate(end.unwrap_or(0));
         let host = host.unwrap_or_else(|| self.0.reporter.clone());
         let now = SystemTime::UNIX_EPOCH + Duration::from_nanos(clock::unix_ns());
-        let mut kept = self.kept();
+        let mut kept = self.0.kept.lock();
         let before = kept.events.iter().rev().find(|event| event.host == host && event.service == service);
         if before.is_some_and(|event| (event.kind, &event.text) == (kind, &text) && event.age(now) < AGAIN) {
             return None;
@@ -281,7 +280,7 @@ impl Events {
 
     /// Returns the events with a greater number than this, the oldest first.
     pub fn after(&self, id: u64) -> Vec<Event> {
-        self.kept().events.iter().filter(|event| event.id > id).cloned().collect()
+        self.0.kept.lock().events.iter().filter(|event| event.id > id).cloned().collect()
     }
 
     /// Waits until there are events with a greater number than this.
@@ -289,10 +288,6 @@ impl Events {
         let mut last = self.0.last.subscribe();
         // The sender lives as long as `self`.
         while self.after(after).is_empty() && last.changed().await.is_ok() {}
-    }
-
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.0.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -373,22 +368,21 @@ mod tests {
 
     #[test]
     fn a_program_that_takes_the_place_has_the_events_and_greater_numbers() {
-        let dir = std::env::temp_dir().join(format!("onemac-events-{}", std::process::id()));
-        fs::create_dir_all(&dir).unwrap();
-        let first = Events::open(&dir, "c", "a");
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let first = Events::open(dir, "c", "a");
         first.keep(news("one"));
-        first.hand_over(&dir, true);
-        let second = Events::open(&dir, "c", "a");
+        first.hand_over(dir, true);
+        let second = Events::open(dir, "c", "a");
         second.keep(news("two"));
         let events = second.after(0);
         assert_eq!(events.iter().map(|event| event.text.as_str()).collect::<Vec<_>>(), ["one", "two"]);
         assert!(events[0].id < events[1].id);
         // An agent that starts later, after a crash, does not get them.
-        assert!(Events::open(&dir, "c", "a").after(0).is_empty());
-        first.hand_over(&dir, true);
-        first.hand_over(&dir, false);
-        assert!(Events::open(&dir, "c", "a").after(0).is_empty());
-        fs::remove_dir_all(&dir).unwrap();
+        assert!(Events::open(dir, "c", "a").after(0).is_empty());
+        first.hand_over(dir, true);
+        first.hand_over(dir, false);
+        assert!(Events::open(dir, "c", "a").after(0).is_empty());
     }
 
     /// Programs that read the JSON compare strings, so the documentation must list exactly these.
@@ -412,7 +406,7 @@ mod tests {
         for (kind, text) in [(Kind::HostGone, "h2 is gone"), (Kind::Operator, "h3 is drained")] {
             events.tell(News::new(kind, Level::Info, text).host("h2").service("dns"));
         }
-        let left = serde_json::to_vec(&events.kept().events).unwrap();
+        let left = serde_json::to_vec(&events.0.kept.lock().events).unwrap();
         damage::hand("events", &Samples::of([left]), |bytes| {
             let Ok(left) = serde_json::from_slice(bytes) else { return };
             let events = Events::with("c", "h1", left);

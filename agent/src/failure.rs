@@ -4,6 +4,21 @@ use std::fmt::Display;
 
 use onemac_decisions::refusal::Refusal;
 
+/// Makes a [`Failure::Failed`] as `format!` makes a text.
+macro_rules! failed {
+    ($($text:tt)*) => { $crate::failure::Failure::Failed(format!($($text)*)) };
+}
+
+/// The same for [`Failure::Usage`].
+macro_rules! usage {
+    ($($text:tt)*) => { $crate::failure::Failure::Usage(format!($($text)*)) };
+}
+
+/// Makes the function for `map_err` that says "cannot TEXT: ERROR".
+macro_rules! cannot {
+    ($($text:tt)*) => { |error| failed!("cannot {}: {error}", format_args!($($text)*)) };
+}
+
 /// Failure of a command.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
@@ -33,14 +48,11 @@ impl Failure {
         }
     }
 
-    /// Whether the failure was already reported.
-    pub fn is_told(&self) -> bool {
-        matches!(self, Failure::Told)
-    }
-
-    /// Whether the text begins with a file's name.
-    pub fn names_a_file(&self) -> bool {
-        matches!(self, Failure::File(_))
+    /// Returns the text for standard error, if any.
+    pub fn line(&self) -> Option<String> {
+        // Editors and scripts find the place by the beginning of the line, which must be the file's name.
+        let name = if matches!(self, Failure::File(_)) { "" } else { "onemac: " };
+        (!matches!(self, Failure::Told)).then(|| format!("{name}{self}"))
     }
 
     pub fn failed(what: impl Display) -> Self {

@@ -10,7 +10,7 @@ use onemac_definition::{Definition, Engine, GATEWAY_DEVICE, SHARED_DEVICE, is_ag
 use onemac_rules::TABLE;
 use onemac_rules::netlink::{Error, Netfilter};
 
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 
 /// Longest name: a device's name has 15 bytes, and begins with `onemac0-`.
 const NAME_MAX: usize = 7;
@@ -102,11 +102,11 @@ pub fn whose(device: &str) -> String {
 pub fn refuse_ipvs(definition: &Definition) -> Result<()> {
     let mut services = definition.services.iter();
     match services.find(|s| s.backends.as_ref().is_some_and(|b| b.forwarded_by() == Engine::Ipvs)) {
-        Some(service) if !names().suffix.is_empty() => Err(Failure::usage(format_args!(
+        Some(service) if !names().suffix.is_empty() => Err(usage!(
             "the service {} needs the kernel's IPVS, which only the agent without --instance may use: write `engine: nft`, or \
              give this definition to that agent",
             service.name
-        ))),
+        )),
         _ => Ok(()),
     }
 }

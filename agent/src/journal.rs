@@ -123,7 +123,7 @@ impl Visit for Entry {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-    use std::fs;
+
     use std::time::Duration;
 
     use tracing_subscriber::layer::SubscriberExt;
@@ -150,7 +150,8 @@ mod tests {
 
     #[test]
     fn a_journal_that_reads_nothing_keeps_nobody_waiting() {
-        let path = std::env::temp_dir().join(format!("onemac-mute-journal-{}", std::process::id()));
+        let path = tempfile::tempdir().unwrap();
+        let path = path.path().join("file");
         let journal = UnixDatagram::bind(&path).unwrap();
         let log = Log::to(Journal::at(&path).unwrap()).unwrap();
         let subscriber = tracing_subscriber::registry().with(Entries(log.clone()));
@@ -159,12 +160,12 @@ mod tests {
         assert!(log.losses().lines > 0 && log.losses().goes_on);
         assert!(!log.finish(Duration::from_millis(50)));
         drop(journal);
-        fs::remove_file(&path).unwrap();
     }
 
     #[test]
     fn the_journal_gets_each_event_once_with_its_fields() {
-        let path = std::env::temp_dir().join(format!("onemac-journal-{}", std::process::id()));
+        let path = tempfile::tempdir().unwrap();
+        let path = path.path().join("file");
         let journal = UnixDatagram::bind(&path).unwrap();
         journal.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
         let log = Log::to(Journal::at(&path).unwrap()).unwrap();
@@ -192,6 +193,5 @@ mod tests {
         assert!(!kept.contains_key("ONEMAC_SERVICE"));
         let long = entry(&journal);
         assert_eq!((long["MESSAGE"].len(), long["PRIORITY"].as_str()), (TEXT, "6"));
-        fs::remove_file(&path).unwrap();
     }
 }

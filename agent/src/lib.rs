@@ -4,7 +4,9 @@
 //! an operator's request in `control`. `daemon` is the one loop that ties them to the core. A client's packet never passes
 //! through here at all: the kernel's rules, which [`onemac_rules`] describes, decide about it.
 
-// First, since its macros are for all modules after it.
+// First, since their macros are for all modules after them.
+#[macro_use]
+mod failure;
 #[macro_use]
 mod output;
 
@@ -18,7 +20,6 @@ mod damaged;
 mod director;
 mod doctor;
 mod events;
-mod failure;
 mod files;
 mod gossip;
 mod instance;

@@ -7,11 +7,11 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use onemac_core::time::Time;
+use parking_lot::{Condvar, Mutex};
 
 use crate::warnings::Warnings;
 
@@ -71,7 +71,7 @@ impl Log {
 
     /// Queues a line, or counts it as lost. Never waits for the reader.
     pub fn line(&self, line: &[u8]) {
-        let mut queue = self.queue();
+        let mut queue = self.0.queue.lock();
         if queue.full {
             queue.lost += 1;
             return;
@@ -82,28 +82,47 @@ impl Log {
     }
 
     pub fn losses(&self) -> Losses {
-        let queue = self.queue();
+        let queue = self.0.queue.lock();
         Losses { lines: queue.lost, goes_on: queue.full || queue.failed }
+    }
+
+    /// Warns while lines are lost, and for some time after. Returns the losses for the next call.
+    pub fn warn_of_losses(&self, before: Losses, warnings: &Warnings) -> Losses {
+        let losses = self.losses();
+        if losses.goes_on {
+            let what =
+                "the agent drops lines of its log: the reader of its standard error has stalled or ended";
+            let advice = "check the journal (systemctl status systemd-journald), or the program and the disk that the log goes to";
+            warnings.raise_for(WARNING, WARNING_STANDS, what, advice);
+        } else if losses != before {
+            let what = format!(
+                "{} lines of this agent's log were not written; new lines are written again",
+                losses.lines
+            );
+            let advice =
+                "find out what stopped the reader of its standard error: the journal, a pipe, a full disk";
+            warnings.raise_for(WARNING, WARNING_STANDS, what, advice);
+        }
+        losses
     }
 
     /// Waits until all lines are written, at most this long; returns whether they are.
     pub fn finish(&self, limit: Duration) -> bool {
         let busy = |queue: &mut Queue| queue.writing || !queue.lines.is_empty();
-        let waited = self.0.changed.wait_timeout_while(self.queue(), limit, busy);
-        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+        !self.0.changed.wait_while_for(&mut self.0.queue.lock(), busy, limit).timed_out()
     }
 
     fn write_on(&self, reader: &mut impl Write) {
         loop {
-            let waiting = self.0.changed.wait_while(self.queue(), |queue| queue.lines.is_empty());
-            let mut queue = waiting.unwrap_or_else(PoisonError::into_inner);
+            let mut queue = self.0.queue.lock();
+            self.0.changed.wait_while(&mut queue, |queue| queue.lines.is_empty());
             let Some(line) = queue.lines.pop_front() else { continue };
             // Not at the first free place: that would cause many small gaps.
             queue.full &= queue.lines.len() > QUEUE / 2;
             queue.writing = true;
             drop(queue);
             let written = reader.write_all(&line);
-            let mut queue = self.queue();
+            let mut queue = self.0.queue.lock();
             queue.writing = false;
             queue.failed = written.is_err();
             if queue.failed {
@@ -111,46 +130,6 @@ impl Log {
             }
             self.0.changed.notify_all();
         }
-    }
-
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        // A panic while the lock was held leaves a queue of whole lines.
-        self.0.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Warns of lines that were not written.
-#[derive(Default)]
-pub struct LossWatch {
-    losses: Losses,
-    /// Time of the last loss.
-    last: Time,
-}
-
-impl LossWatch {
-    /// Warns while lines are lost, and for some time after.
-    pub fn check(&mut self, now: Time, log: &Log, warnings: &Warnings) {
-        let losses = log.losses();
-        if losses.goes_on {
-            warnings.raise(
-                WARNING,
-                "the agent drops lines of its log: the reader of its standard error has stalled or ended",
-                "check the journal (systemctl status systemd-journald), or the program and the disk that the log goes to",
-            );
-        } else if losses != self.losses {
-            self.last = now;
-            warnings.raise(
-                WARNING,
-                format!(
-                    "{} lines of this agent's log were not written; new lines are written again",
-                    losses.lines
-                ),
-                "find out what stopped the reader of its standard error: the journal, a pipe, a full disk",
-            );
-        } else if losses.lines > 0 && now.since(self.last) > WARNING_STANDS {
-            warnings.clear(WARNING);
-        }
-        self.losses = losses;
     }
 }
 

@@ -15,17 +15,9 @@ fn main() -> ExitCode {
     unsafe {
         let _ = nix::sys::signal::signal(nix::sys::signal::SIGPIPE, nix::sys::signal::SigHandler::SigDfl);
     }
-    match command::execute(cli.command) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            // Editors and scripts find the place by the beginning of the line, which must be the file's name.
-            let name = if failure.names_a_file() { "" } else { "onemac: " };
-            if !failure.is_told() {
-                say(format!("{name}{failure}"));
-            }
-            ExitCode::from(failure.code())
-        }
-    }
+    let Err(failure) = command::execute(cli.command) else { return ExitCode::SUCCESS };
+    failure.line().into_iter().for_each(say);
+    ExitCode::from(failure.code())
 }
 
 /// Prints to standard error, and gives up after a second if the reader is stuck.

@@ -70,13 +70,11 @@ pub struct Status {
     #[serde(default)]
     pub notes: Vec<Warning>,
     /// Connections of the whole host; none where the kernel has no conntrack.
-    #[serde(default)]
     pub conntrack: Option<Conntrack>,
     /// How the service device drops other hosts' packets by XDP: `off`, `native` or `generic`.
     #[serde(default)]
     pub xdp: String,
     /// Packets dropped by that program; none without one.
-    #[serde(default)]
     pub xdp_dropped: Option<u64>,
     pub incarnation: u64,
     /// Number of the program's run; grows with every start, also within one incarnation.
@@ -220,7 +218,8 @@ pub struct View {
 }
 
 /// A host as seen from this one.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Host {
     pub name: String,
     /// State as in [`Status::state`], or `gone` (silent for longer than its lease lasts) or `unknown` (never heard).
@@ -231,36 +230,26 @@ pub struct Host {
     /// Time since the last message of the host; none if there was none.
     pub heard_ms: Option<u64>,
     /// Time since the last frame of the host on the service wire; none if there was none.
-    #[serde(default)]
     pub wire_ms: Option<u64>,
     /// Time since the host's last delivery probe arrived here; none if none did.
-    #[serde(default)]
     pub seen_ms: PerVersion<Option<u64>>,
     /// Whether clients reach other hosts but not this one, so that it gives its slices up.
-    #[serde(default)]
     pub blind: bool,
     /// Number of slices that the host reports as accepted, by service.
     pub slices: BTreeMap<String, u32>,
     /// Number of slices that have moved on and may have connections left on the host.
-    #[serde(default)]
     pub moving: u32,
     /// Number of those connections, by the host's last conntrack scan.
-    #[serde(default)]
     pub connections: u32,
     /// Age of the oldest of them in seconds; 0 if unknown.
-    #[serde(default)]
     pub oldest_s: u32,
     /// Services that an operator has taken from the host.
-    #[serde(default)]
     pub drained: Vec<String>,
     /// Whether the host may serve each service, and why not.
-    #[serde(default)]
     pub services: BTreeMap<String, Standing>,
     /// Name of the secret that the host last used with this one; none if no message came directly, or for this host.
-    #[serde(default)]
     pub secret: Option<String>,
     /// Names of the secrets that the host accepts, its preferred one first; empty if it has not reported them.
-    #[serde(default)]
     pub secrets: Vec<String>,
 }
 
@@ -282,54 +271,50 @@ pub struct Standing {
     pub why: Option<String>,
     /// Number of the service's slices that have moved on and may have connections left on the host; none if an older agent has
     /// answered.
-    #[serde(default)]
     pub moving: Option<u32>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Service {
     pub name: String,
     /// Mode of the service: `shared`, `single` or `off`.
-    #[serde(default)]
     pub mode: String,
     /// Number of slices that this host's kernel accepts.
     pub owned: u32,
     /// Number of slices that have moved on and may have connections left here.
     pub moving: u32,
     /// Number of slices that are changing hands here.
-    #[serde(default)]
     pub unsettled: u32,
     /// Whether an operator has taken the service from this host.
-    #[serde(default)]
     pub drained: bool,
     /// Whether the service is healthy on this host; true without a check.
     pub healthy: bool,
     /// Last error of the health check, if the service is unhealthy.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
     /// Time for which a flapping service still counts as unhealthy, in seconds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub held_out_s: Option<u64>,
     /// In director mode, the engine that forwards, and its method.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub forwarded_by: Option<String>,
     /// In director mode, the real servers as this host sees them.
-    #[serde(default)]
     pub backends: Vec<Backend>,
     /// Living hosts whose part is missing in `cluster` of these servers.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub uncounted: Vec<String>,
     /// Differences from the definition caused by commands, one sentence for each real server.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deviations: Vec<String>,
     /// Destination of new clients while too few real servers are healthy; none while enough are.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub last_resort: Option<String>,
     /// In director mode, traffic to and from the real servers, removed ones included.
-    #[serde(default, skip_serializing_if = "Traffic::is_nothing")]
+    #[serde(skip_serializing_if = "Traffic::is_nothing")]
     pub traffic: Traffic,
     /// The same traffic per second, of late.
-    #[serde(default, skip_serializing_if = "Traffic::is_nothing")]
+    #[serde(skip_serializing_if = "Traffic::is_nothing")]
     pub per_second: Traffic,
 }
 

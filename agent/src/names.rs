@@ -29,6 +29,19 @@ pub fn natural(name: &str) -> Vec<(u64, String)> {
     parts
 }
 
+/// Joins words to rows of at most `width` characters; all rows but the first are indented.
+pub fn folded<'a>(mut words: impl Iterator<Item = &'a str>, width: usize, indent: usize) -> Vec<String> {
+    let (mut rows, mut row) = (Vec::new(), words.next().unwrap_or_default().to_owned());
+    for word in words {
+        if row.chars().count() + word.chars().count() >= width {
+            rows.push(std::mem::replace(&mut row, " ".repeat(indent - 1)));
+        }
+        row = row + " " + word;
+    }
+    rows.push(row);
+    rows
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -130,20 +130,16 @@ pub fn read(path: &Path) -> io::Result<impl Iterator<Item = io::Result<Entry>>> 
 }
 
 fn next(file: &mut impl Read) -> io::Result<Option<Entry>> {
-    let mut len = [0; 4];
-    match file.read_exact(&mut len) {
-        Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
-        other => other?,
-    }
-    let len = u32::from_le_bytes(len);
+    let mut read = |length| {
+        let mut bytes = Vec::new();
+        file.take(length).read_to_end(&mut bytes).map(|read| (read as u64 == length).then_some(bytes))
+    };
+    let Some(&[a, b, c, d]) = read(4)?.as_deref() else { return Ok(None) };
+    let len = u32::from_le_bytes([a, b, c, d]);
     if len > ENTRY_MAX {
         return Err(io::Error::other("this is not a recording of onemac"));
     }
-    let mut bytes = vec![0; len as usize];
-    match file.read_exact(&mut bytes) {
-        Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
-        other => other?,
-    }
+    let Some(bytes) = read(len.into())? else { return Ok(None) };
     let entry = postcard::from_bytes(&bytes);
     entry.map(Some).map_err(|_| io::Error::other("an entry is damaged, or of another version of onemac"))
 }
@@ -185,7 +181,8 @@ mod tests {
 
     #[test]
     fn what_is_written_is_read_up_to_a_torn_end() {
-        let path = std::env::temp_dir().join(format!("onemac-record-{}", std::process::id()));
+        let path = tempfile::tempdir().unwrap();
+        let path = path.path().join("file");
         let entries = [
             Entry::Header(Box::new(header())),
             Entry::Told(Time(6), Input::Tick),
@@ -204,7 +201,6 @@ mod tests {
         assert_eq!(read_all().unwrap(), entries[..3]);
         std::fs::write(&path, b"something else altogether").unwrap();
         assert!(read_all().is_err());
-        std::fs::remove_file(&path).unwrap();
     }
 
     #[test]
@@ -212,8 +208,7 @@ mod tests {
         let (reader, mut stalled) = io::pipe().unwrap();
         // All but a page of a pipe's capacity (64 KiB, pipe(7)), so that the queue does not fit into the rest.
         stalled.write_all(&[0; 60 * 1024]).unwrap();
-        let path = std::env::temp_dir().join(format!("onemac-stalled-{}", std::process::id()));
-        let mut recorder = Recorder::to(stalled, &path).unwrap();
+        let mut recorder = Recorder::to(stalled, Path::new("recording")).unwrap();
         // More entries than the pipe and the queue hold.
         let why = (0..100_000).find_map(|i| recorder.note(Entry::Told(Time(i), Input::Tick)).err()).unwrap();
         assert!(why.contains("does not keep up"), "{why}");

@@ -11,7 +11,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::Path;
 
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::random;
 
 const ADD: &str = "onemac keygen --add";
@@ -127,24 +127,23 @@ impl Secrets {
                 }
                 _ => "make one with `onemac keygen` and copy the same file to every host",
             };
-            Failure::usage(format_args!("cannot read the secret {shown}: {e}; {advice}"))
+            usage!("cannot read the secret {shown}: {e}; {advice}")
         })?;
         if metadata.is_dir() {
-            return Err(Failure::usage(format_args!(
+            return Err(usage!(
                 "the secret {shown} is a directory: name the file that `onemac keygen` has made"
-            )));
+            ));
         }
         if metadata.mode() & 0o077 != 0 {
             let mode = metadata.mode() & 0o7777;
-            return Err(Failure::usage(format_args!(
+            return Err(usage!(
                 "the secret {shown} can be read or changed by others (mode {mode:04o}): chmod 600 {shown}, and \
                  consider a new one if it has been so for long"
-            )));
+            ));
         }
         let mut text = String::new();
-        file.read_to_string(&mut text)
-            .map_err(|e| Failure::usage(format_args!("cannot read the secret {shown}: {e}")))?;
-        Self::parse(&text).map_err(|why| Failure::usage(format_args!("the secret {shown}: {why}")))
+        file.read_to_string(&mut text).map_err(|e| usage!("cannot read the secret {shown}: {e}"))?;
+        Self::parse(&text).map_err(|why| usage!("the secret {shown}: {why}"))
     }
 
     /// Returns the seed of the client hash. It is secret, so that no outsider can choose clients that all fall on one host.
@@ -207,7 +206,7 @@ impl Secrets {
 
     /// Replaces the file, or the target of a link, whole or not at all. The owner stays, and only the owner may read the file.
     pub fn replace(&self, path: &Path) -> Result<()> {
-        let cannot = |e| Failure::failed(format_args!("cannot write {}: {e}", path.display()));
+        let cannot = |e| failed!("cannot write {}: {e}", path.display());
         let path = &path.canonicalize().map_err(cannot)?;
         let mut name = path.file_name().unwrap_or_default().to_owned();
         name.push(".new");
@@ -316,17 +315,18 @@ mod tests {
 
     #[test]
     fn a_file_is_replaced_whole_and_stays_its_owners() {
-        let path = std::env::temp_dir().join(format!("onemac-secret-{}", std::process::id()));
+        let path = tempfile::tempdir().unwrap();
+        let path = path.path().join("file");
         fs::write(&path, "old").unwrap();
         Secrets::of(secret(1)).replace(&path).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
         assert!(Secrets::load(&path).unwrap() == Secrets::of(secret(1)));
-        fs::remove_file(&path).unwrap();
     }
 
     #[test]
     fn a_link_stays_a_link_and_a_failure_leaves_nothing() {
-        let directory = std::env::temp_dir().join(format!("onemac-secret-link-{}", std::process::id()));
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
         let [file, link, kept] = ["file", "link", "kept"].map(|name| directory.join(name));
         fs::create_dir_all(&kept).unwrap();
         fs::write(&file, "old").unwrap();
@@ -334,7 +334,6 @@ mod tests {
         Secrets::of(secret(1)).replace(&link).unwrap();
         assert!(link.is_symlink() && Secrets::load(&file).unwrap() == Secrets::of(secret(1)));
         assert!(Secrets::of(secret(1)).replace(&kept).is_err(), "a directory");
-        assert_eq!(fs::read_dir(&directory).unwrap().count(), 3);
-        fs::remove_dir_all(&directory).unwrap();
+        assert_eq!(fs::read_dir(directory).unwrap().count(), 3);
     }
 }

@@ -15,6 +15,7 @@ use crate::director::forwards::{Hosts, Neighbours};
 use crate::director::{as_client, forwards};
 use crate::failure::{Failure, Result};
 use crate::instance::{self, names};
+use crate::kernel::addresses;
 use crate::secret::Secrets;
 
 /// Size of the largest file that is read as a definition. The largest definition has some hundred KiB.
@@ -30,9 +31,8 @@ pub fn load_definition(file: &Path) -> Result<Definition> {
 
 /// Reads and validates a definition for `check`, which also accepts keys that no agent supports yet, and reports them.
 pub fn read_definition(file: &Path) -> Result<Definition> {
-    let bytes = read_at_most(file, DEFINITION_MAX).map_err(|e| {
-        Failure::usage(format_args!("cannot read the cluster definition {}: {e}", file.display()))
-    })?;
+    let bytes = read_at_most(file, DEFINITION_MAX)
+        .map_err(|e| usage!("cannot read the cluster definition {}: {e}", file.display()))?;
     let name = file.display().to_string();
     let text = onemac_definition::decode(&name, bytes).map_err(|e| Failure::File(e.to_string()))?;
     let definition = onemac_definition::parse(&name, &text).map_err(|e| Failure::File(e.to_string()))?;
@@ -73,19 +73,9 @@ pub fn pick_host<'a>(definition: &'a Definition, wanted: Option<&str>) -> Result
     })
 }
 
-/// Returns the addresses of this machine's devices.
-pub fn own_addresses() -> BTreeSet<IpAddr> {
-    let addresses = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|device| device.address);
-    let ip = |address: nix::sys::socket::SockaddrStorage| {
-        let v4 = address.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
-        v4.or_else(|| address.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))
-    };
-    addresses.filter_map(ip).collect()
-}
-
 /// Returns the host whose gossip address this machine has, which may have been renamed since the definition was written.
 fn by_address(definition: &Definition) -> Option<&Host> {
-    let ours: BTreeSet<IpAddr> = own_addresses().into_iter().filter(|ip| !ip.is_loopback()).collect();
+    let ours: BTreeSet<IpAddr> = addresses::of(None).filter(|ip| !ip.is_loopback()).collect();
     let mut found = definition.hosts.iter().filter(|host| ours.contains(&host.gossip.ip()));
     found.next().filter(|_| found.next().is_none())
 }
@@ -260,7 +250,8 @@ mod tests {
 
     #[test]
     fn a_file_that_is_too_large_for_a_definition_is_not_read() {
-        let path = std::env::temp_dir().join(format!("onemac-large-{}", std::process::id()));
+        let path = tempfile::tempdir().unwrap();
+        let path = path.path().join("file");
         let file = File::create(&path).unwrap();
         // The file takes no room on the disk; reading it would take a GiB of memory.
         file.set_len(1 << 30).unwrap();

@@ -4,8 +4,13 @@
 //! log gets a line when a warning begins, when its text changes, and when it ends; the status lists the present ones.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::time::Duration;
 
+use onemac_core::time::Time;
+use parking_lot::Mutex;
+
+use crate::clock;
 use crate::events::{Events, Kind, Level, News};
 use crate::messages::Warning;
 
@@ -27,23 +32,18 @@ const OF_CLIENTS: [&str; 10] = [
 ];
 
 /// Present warnings. Clones share them.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Warnings {
     standing: Arc<Mutex<BTreeMap<String, Warning>>>,
+    /// Ends of the warnings about faults that were over at once.
+    ends: Arc<Mutex<BTreeMap<&'static str, Time>>>,
     events: Events,
-}
-
-/// For programs that are no agent: nothing reads their events.
-impl Default for Warnings {
-    fn default() -> Self {
-        Self::new(Events::new("", ""))
-    }
 }
 
 impl Warnings {
     /// Creates an empty list. Each beginning and end becomes an event.
     pub fn new(events: Events) -> Self {
-        Warnings { standing: Arc::default(), events }
+        Warnings { events, ..Warnings::default() }
     }
 
     /// Returns the events, for parts of the agent that report something already over.
@@ -54,7 +54,7 @@ impl Warnings {
     /// Raises a warning, with advice, until [`clear`](Self::clear).
     pub fn raise(&self, key: &str, what: impl Into<String>, advice: impl Into<String>) {
         let warning = Warning::new(what, advice);
-        let before = self.lock().insert(key.to_owned(), warning.clone());
+        let before = self.standing.lock().insert(key.to_owned(), warning.clone());
         let line = format!("{}; {}", warning.what, warning.advice);
         match before {
             // The command of `on_event` would get its own failure.
@@ -65,28 +65,45 @@ impl Warnings {
         }
     }
 
-    /// Clears a warning; returns whether it stood.
-    pub fn clear(&self, key: &str) -> bool {
-        let stood = self.lock().remove(key);
-        if let Some(warning) = &stood {
-            if key == ON_EVENT {
-                tracing::info!("over: {}", warning.what);
-                return true;
+    /// Raises a warning if there is a fault, and clears it if not.
+    pub fn set(&self, key: &str, what: Option<impl Into<String>>, advice: impl Into<String>) {
+        what.map_or_else(|| self.clear(key), |what| self.raise(key, what, advice));
+    }
+
+    /// Raises a warning that ends by itself after this time.
+    pub fn raise_for(&self, key: &'static str, lasts: Duration, what: impl Into<String>, advice: &str) {
+        self.ends.lock().insert(key, clock::now() + lasts);
+        self.raise(key, what, advice);
+    }
+
+    /// Clears the warnings whose time is over.
+    pub fn expire(&self, now: Time) {
+        self.ends.lock().retain(|key, end| {
+            let stands = now < *end;
+            if !stands {
+                self.clear(key);
             }
-            self.events.tell(News::new(Kind::WarningOver, Level::Info, format!("over: {}", warning.what)));
+            stands
+        });
+    }
+
+    pub fn clear(&self, key: &str) {
+        let Some(Warning { what, .. }) = self.standing.lock().remove(key) else { return };
+        match key {
+            ON_EVENT => tracing::info!("over: {what}"),
+            _ => self.events.tell(News::new(Kind::WarningOver, Level::Info, format!("over: {what}"))),
         }
-        stood.is_some()
     }
 
     /// Returns the warning of this key, if it stands.
     pub fn standing(&self, key: &str) -> Option<Warning> {
-        self.lock().get(key).cloned()
+        self.standing.lock().get(key).cloned()
     }
 
     /// Returns the present warnings, in the order of their keys.
     pub fn list(&self) -> Vec<Warning> {
         let urgent = |key: &String| OF_CLIENTS.contains(&key.as_str());
-        let standing = self.lock();
+        let standing = self.standing.lock();
         let of_kind =
             |(key, it): (&String, &Warning)| Warning { kind: key.clone(), urgent: urgent(key), ..it.clone() };
         standing.iter().map(of_kind).collect()
@@ -94,12 +111,8 @@ impl Warnings {
 
     /// Returns the present warnings about faults that harm this host's clients.
     pub fn of_clients(&self) -> Vec<Warning> {
-        let standing = self.lock();
+        let standing = self.standing.lock();
         OF_CLIENTS.iter().filter_map(|key| standing.get(*key).cloned()).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Warning>> {
-        self.standing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -118,7 +131,8 @@ mod tests {
             (listed[0].what.as_str(), listed[0].advice.as_str()),
             ("nobody answers at all", "do that")
         );
-        assert!(warnings.clear("arp") && !warnings.clear("arp"));
+        warnings.clear("arp");
+        warnings.set("arp", None::<&str>, "");
         assert!(warnings.list().is_empty());
         let told: Vec<Kind> = warnings.events().after(0).iter().map(|event| event.kind).collect();
         assert_eq!(told, [Kind::Warning, Kind::WarningOver], "another text of the same is in the log alone");

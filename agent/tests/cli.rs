@@ -12,33 +12,25 @@ use serde_json::Value;
 const SECRET: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 
 /// A directory with a definition and its secret, gone when dropped.
-struct Dir(PathBuf);
+struct Dir(tempfile::TempDir);
 
 impl Dir {
-    fn new(name: &str) -> Self {
-        let path = std::env::temp_dir().join(format!("onemac-cli-{}-{name}", std::process::id()));
-        fs::create_dir_all(&path).unwrap();
-        let dir = Dir(path);
+    fn new() -> Self {
+        let dir = Dir(tempfile::tempdir().unwrap());
         dir.write("secret.key", SECRET, 0o600);
         dir.write("cluster.yaml", &definition(), 0o644);
         dir
     }
 
     fn write(&self, name: &str, text: &str, mode: u32) -> String {
-        let file = self.0.join(name);
+        let file = self.0.path().join(name);
         fs::write(&file, text).unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();
         file.display().to_string()
     }
 
     fn file(&self, name: &str) -> String {
-        self.0.join(name).display().to_string()
-    }
-}
-
-impl Drop for Dir {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
+        self.0.path().join(name).display().to_string()
     }
 }
 
@@ -71,7 +63,7 @@ fn json(args: &[&str]) -> Value {
 
 #[test]
 fn check_accepts_a_good_definition_and_names_every_error_of_a_bad_one() {
-    let dir = Dir::new("check");
+    let dir = Dir::new();
     assert!(good(&["check", &dir.file("cluster.yaml")]).contains("cluster t, 4 hosts"));
     let wrong = dir.write("bad.yaml", &definition().replace("cluster: t", "cluster: T!\nslises: 7"), 0o644);
     let message = bad(2, &["check", &wrong]);
@@ -94,7 +86,7 @@ fn the_contract_s_example_is_a_good_definition() {
 
 #[test]
 fn a_definition_may_be_utf16_and_what_is_no_text_has_a_place() {
-    let dir = Dir::new("encoding");
+    let dir = Dir::new();
     let file = dir.file("cluster.yaml");
     let utf16 =
         format!("\u{feff}{}", definition()).encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
@@ -106,7 +98,7 @@ fn a_definition_may_be_utf16_and_what_is_no_text_has_a_place() {
 
 #[test]
 fn a_full_disk_is_a_failure_and_not_a_crash() {
-    let dir = Dir::new("full");
+    let dir = Dir::new();
     let file = dir.file("cluster.yaml");
     for args in
         [&["plan", &file, "--host", "ns1"][..], &["check", &file], &["keygen"], &["completions", "bash"]]
@@ -120,7 +112,7 @@ fn a_full_disk_is_a_failure_and_not_a_crash() {
 
 #[test]
 fn a_real_servers_part_can_be_read_anywhere() {
-    let dir = Dir::new("realserver");
+    let dir = Dir::new();
     let backends = "{ method: direct, servers: [{ address: local }, { address: 192.0.2.21 }] }";
     let services = format!("services: [{{ name: mail, ports: [25], backends: {backends} }}]\nhosts:");
     let file = dir.write("cluster.yaml", &definition().replace("hosts:", &services), 0o644);
@@ -133,7 +125,7 @@ fn a_real_servers_part_can_be_read_anywhere() {
 
 #[test]
 fn what_is_still_to_come_is_refused_by_name() {
-    let dir = Dir::new("to-come");
+    let dir = Dir::new();
     let file = dir.write(
         "m.yaml",
         &definition().replace("hosts:", "services: [{ name: default, mode: off }]\nhosts:"),
@@ -147,7 +139,7 @@ fn what_is_still_to_come_is_refused_by_name() {
 
 #[test]
 fn plans_of_all_hosts_share_out_every_slice_once() {
-    let dir = Dir::new("plan");
+    let dir = Dir::new();
     let file = dir.file("cluster.yaml");
     for alive in ["ns1,ns2,ns3,ns4", "ns1,ns3,ns4", "ns3"] {
         let mut owned = Vec::new();
@@ -165,7 +157,7 @@ fn plans_of_all_hosts_share_out_every_slice_once() {
 
 #[test]
 fn owner_agrees_with_the_plan() {
-    let dir = Dir::new("owner");
+    let dir = Dir::new();
     let file = dir.file("cluster.yaml");
     for client in ["198.51.100.7", "203.0.113.200", "2001:db8:1::99"] {
         for alive in ["ns1,ns2,ns3,ns4", "ns2,ns4"] {
@@ -192,7 +184,7 @@ fn owner_agrees_with_the_plan() {
 
 #[test]
 fn a_plan_needs_no_secret_and_says_so() {
-    let dir = Dir::new("no-secret");
+    let dir = Dir::new();
     fs::remove_file(dir.file("secret.key")).unwrap();
     let out = onemac(&["plan", &dir.file("cluster.yaml"), "--host", "ns1"]);
     assert!(out.status.success());
@@ -202,7 +194,7 @@ fn a_plan_needs_no_secret_and_says_so() {
 
 #[test]
 fn a_secret_that_others_can_read_is_refused() {
-    let dir = Dir::new("mode");
+    let dir = Dir::new();
     dir.write("secret.key", SECRET, 0o640);
     let message = bad(2, &["run", "--config", &dir.file("cluster.yaml"), "--host", "ns1"]);
     assert!(message.contains("chmod 600") && message.contains("0640"), "{message}");
@@ -215,7 +207,7 @@ fn a_secret_that_others_can_read_is_refused() {
 
 #[test]
 fn keygen_writes_a_private_file_and_never_over_another() {
-    let dir = Dir::new("keygen");
+    let dir = Dir::new();
     let printed = good(&["keygen"]);
     assert_eq!(printed.trim().len(), 64);
     assert_ne!(printed, good(&["keygen"]));
@@ -242,8 +234,8 @@ fn keygen_writes_a_private_file_and_never_over_another() {
 
 #[test]
 fn without_an_agent_the_questions_fail_with_three() {
-    let dir = Dir::new("no-agent");
-    let run_dir = dir.0.display().to_string();
+    let dir = Dir::new();
+    let run_dir = dir.0.path().display().to_string();
     for question in
         [&["status"][..], &["status", "--json"], &["slices"], &["owner", "192.0.2.1"], &["doctor"], &["top"]]
     {
@@ -255,7 +247,7 @@ fn without_an_agent_the_questions_fail_with_three() {
 /// At a restart the agent executes its program again, possibly just after a command has connected.
 #[test]
 fn an_agent_that_hangs_up_ends_no_command_without_a_word() {
-    let dir = Dir::new("hangs-up");
+    let dir = Dir::new();
     let socket = UnixListener::bind(dir.file("control.sock")).unwrap();
     std::thread::spawn(move || socket.incoming().for_each(drop));
     for _ in 0..100 {
@@ -269,13 +261,13 @@ fn wrong_usage_is_two() {
     for args in [&["sttus"][..], &["plan"], &["owner", "192.0.2.1", "--alive", "ns1"], &[]] {
         bad(2, args);
     }
-    let dir = Dir::new("usage");
+    let dir = Dir::new();
     assert!(bad(2, &["plan", &dir.file("cluster.yaml"), "--host", "ns9"]).contains("ns1, ns2, ns3, ns4"));
 }
 
 #[test]
 fn an_imported_definition_checks_and_what_is_lost_is_told() {
-    let dir = Dir::new("import");
+    let dir = Dir::new();
     let table = "-A -t 192.0.2.80:80 -s rr\n-a -t 192.0.2.80:80 -r 10.0.0.1:80 -g -w 1\n";
     let whole = dir.write("whole.rules", table, 0o644);
     let definition = dir.write("whole.yaml", &good(&["import", "ipvsadm", &whole]), 0o644);
@@ -320,8 +312,8 @@ fn help_manual_and_completions_know_every_command() {
     };
     let commands: Vec<String> = listed.filter_map(of).filter(|command| command != "help").collect();
     assert!(commands.len() > 15, "{help}");
-    let pages = Dir::new("man");
-    good(&["man", "--to", &pages.0.display().to_string()]);
+    let pages = Dir::new();
+    good(&["man", "--to", &pages.0.path().display().to_string()]);
     for command in &commands {
         for (name, text) in [("manual", &manual), ("completions", &offered)] {
             assert!(text.contains(command.as_str()), "{name} does not know {command}");
@@ -329,11 +321,11 @@ fn help_manual_and_completions_know_every_command() {
         good(&[command, "--help"]);
         let page = good(&["man", command]);
         assert!(page.contains(&format!("onemac {command}")), "{page}");
-        assert_eq!(page, fs::read_to_string(pages.0.join(format!("onemac-{command}.8"))).unwrap());
+        assert_eq!(page, fs::read_to_string(pages.0.path().join(format!("onemac-{command}.8"))).unwrap());
     }
-    assert_eq!(manual, fs::read_to_string(pages.0.join("onemac.8")).unwrap());
+    assert_eq!(manual, fs::read_to_string(pages.0.path().join("onemac.8")).unwrap());
     for (command, words) in [("backend", "add"), ("realserver", "plan"), ("import", "keepalived")] {
-        let page = fs::read_to_string(pages.0.join(format!("onemac-{command}-{words}.8"))).unwrap();
+        let page = fs::read_to_string(pages.0.path().join(format!("onemac-{command}-{words}.8"))).unwrap();
         assert_eq!(page, good(&["man", command, words]));
     }
     bad(2, &["man", "drian"]);

@@ -3,8 +3,8 @@
 use std::io;
 use std::mem::size_of;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -14,6 +14,7 @@ use nix::libc;
 use nix::sys::socket::{self as sys, LinkAddr, setsockopt, sockopt};
 pub use onemac_testkit::Injector;
 use onemac_testkit::inject::packet_socket;
+use parking_lot::Mutex;
 
 use crate::netns::Netns;
 
@@ -59,12 +60,12 @@ impl Capture {
 
     /// Number of frames so far that fulfil a condition.
     pub fn count(&self, mut condition: impl FnMut(&Frame) -> bool) -> usize {
-        self.lock().iter().filter(|frame| condition(frame)).count()
+        self.frames.lock().iter().filter(|frame| condition(frame)).count()
     }
 
     /// Discards the frames recorded so far.
     pub fn clear(&self) {
-        self.lock().clear();
+        self.frames.lock().clear();
     }
 
     /// Ends the recording and returns it.
@@ -76,12 +77,8 @@ impl Capture {
         if let Some(thread) = self.thread.take() {
             thread.join().map_err(|_| anyhow::anyhow!("the tap's reader panicked"))??;
         }
-        let frames = std::mem::take(&mut *self.lock());
+        let frames = std::mem::take(&mut *self.frames.lock());
         Ok(frames)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Frame>> {
-        self.frames.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -99,7 +96,7 @@ fn record(socket: &OwnedFd, frames: &Mutex<Vec<Frame>>, stop: &AtomicBool) -> Re
             Ok((length, from)) => {
                 let outgoing = from.is_some_and(|from| from.pkttype() == libc::PACKET_OUTGOING);
                 let frame = Frame { at: Instant::now(), outgoing, data: buffer[..length].to_vec() };
-                frames.lock().unwrap_or_else(PoisonError::into_inner).push(frame);
+                frames.lock().push(frame);
             }
             Err(Errno::EAGAIN | Errno::EINTR) if stop.load(Ordering::Relaxed) => break,
             Err(Errno::EAGAIN | Errno::EINTR) => {}

@@ -8,12 +8,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::agent::{Agent, binary};
@@ -196,7 +196,7 @@ impl Host {
         fs::hard_link(file, &new).and_then(|()| fs::rename(&new, &program)).with_context(|| {
             format!("could not put {} in the place of {}", file.display(), program.display())
         })?;
-        self.programs().program = Some(program);
+        self.programs.lock().program = Some(program);
         Ok(())
     }
 
@@ -205,7 +205,7 @@ impl Host {
     /// # Errors
     /// When there is none.
     pub fn program(&self) -> Result<PathBuf> {
-        let own = self.programs().program.clone();
+        let own = self.programs.lock().program.clone();
         own.map_or_else(binary, Ok)
     }
 
@@ -223,7 +223,7 @@ impl Host {
     /// As [`Self::start_agent`].
     pub fn start_agent_in(&self, surroundings: Surroundings) -> Result<()> {
         let program = self.program()?;
-        let mut programs = self.programs();
+        let mut programs = self.programs.lock();
         if let Some(agent) = &mut programs.agent
             && agent.process.is_running()
         {
@@ -253,19 +253,19 @@ impl Host {
     /// Whether the agent was started, has not ended, and is not stopped by SIGSTOP.
     #[must_use]
     pub fn agent_is_living(&self) -> bool {
-        self.programs().agent.as_mut().is_some_and(|agent| !agent.paused && agent.process.is_running())
+        self.programs.lock().agent.as_mut().is_some_and(|agent| !agent.paused && agent.process.is_running())
     }
 
     /// Exit status of the agent, if it was started and has ended by itself.
     #[must_use]
     pub fn agent_has_died(&self) -> Option<ExitStatus> {
-        self.programs().agent.as_mut()?.process.exit_status()
+        self.programs.lock().agent.as_mut()?.process.exit_status()
     }
 
     /// Process id of the agent, if one was started.
     #[must_use]
     pub fn agent_pid(&self) -> Option<Pid> {
-        self.programs().agent.as_ref().map(|agent| agent.process.pid())
+        self.programs.lock().agent.as_ref().map(|agent| agent.process.pid())
     }
 
     /// Sends a signal to the agent.
@@ -273,7 +273,7 @@ impl Host {
     /// # Errors
     /// When none runs.
     pub fn signal_agent(&self, signal: Signal) -> Result<()> {
-        let mut programs = self.programs();
+        let mut programs = self.programs.lock();
         let agent = programs.agent.as_mut().with_context(|| format!("{} has no agent", self.name()))?;
         agent.process.signal(signal)?;
         match signal {
@@ -299,13 +299,13 @@ impl Host {
     /// When there is none or it still runs after `limit`.
     pub fn wait_agent_exit(&self, limit: Duration) -> Result<ExitStatus> {
         let mut agent =
-            self.programs().agent.take().with_context(|| format!("{} has no agent", self.name()))?;
+            self.programs.lock().agent.take().with_context(|| format!("{} has no agent", self.name()))?;
         agent.process.wait_exit(limit)
     }
 
     /// Kills the agent with SIGKILL; its kernel state stays.
     pub fn kill_agent(&self) {
-        self.programs().agent = None;
+        self.programs.lock().agent = None;
     }
 
     /// The last lines of the agent's log.
@@ -376,13 +376,13 @@ impl Host {
     /// When it does not.
     pub fn start_nameserver_at(&self, addresses: &[IpAddr]) -> Result<()> {
         let server = nameserver::start(&self.netns, &self.name(), addresses, &self.dir, self.outlives)?;
-        self.programs().nameserver = Some(server);
+        self.programs.lock().nameserver = Some(server);
         Ok(())
     }
 
     /// Ends the nameserver at once, if it runs.
     pub fn kill_nameserver(&self) {
-        drop(self.programs().nameserver.take());
+        drop(self.programs.lock().nameserver.take());
     }
 
     /// Sends a signal to the nameserver.
@@ -390,7 +390,7 @@ impl Host {
     /// # Errors
     /// When none runs.
     pub fn signal_nameserver(&self, signal: Signal) -> Result<()> {
-        let programs = self.programs();
+        let programs = self.programs.lock();
         let nameserver =
             programs.nameserver.as_ref().with_context(|| format!("{} has no nameserver", self.name()))?;
         nameserver.signal(signal)
@@ -418,7 +418,7 @@ impl Host {
     /// When a socket cannot be opened.
     pub fn start_responder(&self) -> Result<()> {
         let responder = Responder::start(&self.netns, self.number, &self.vips)?;
-        self.programs().responder = Some(responder);
+        self.programs.lock().responder = Some(responder);
         Ok(())
     }
 
@@ -428,19 +428,19 @@ impl Host {
     /// When a socket cannot be opened.
     pub fn start_echo(&self) -> Result<()> {
         let echo = EchoServer::start(&self.netns, self.number, &self.vips)?;
-        self.programs().echo = Some(echo);
+        self.programs.lock().echo = Some(echo);
         Ok(())
     }
 
     /// Number of connections of the [`crate::tcp`] server; 0 without a server.
     #[must_use]
     pub fn echo_connections(&self) -> usize {
-        self.programs().echo.as_ref().map_or(0, EchoServer::open)
+        self.programs.lock().echo.as_ref().map_or(0, EchoServer::open)
     }
 
     /// Ends all connections of the [`crate::tcp`] server, see [`EchoServer::cut`].
     pub fn cut_echo(&self, reset: bool) {
-        if let Some(echo) = &self.programs().echo {
+        if let Some(echo) = &self.programs.lock().echo {
             echo.cut(reset);
         }
     }
@@ -471,7 +471,7 @@ impl Host {
     /// When a part does not come up.
     pub fn power_on(&self) -> Result<()> {
         let (had_nameserver, had_responder, had_echo) = {
-            let mut programs = self.programs();
+            let mut programs = self.programs.lock();
             programs.agent = None;
             let Programs { nameserver, responder, echo, .. } = &mut *programs;
             (nameserver.take().is_some(), responder.take().is_some(), echo.take().is_some())
@@ -543,10 +543,6 @@ impl Host {
     #[must_use]
     pub fn agent_log_path(&self) -> PathBuf {
         self.dir.join("agent.log")
-    }
-
-    fn programs(&self) -> MutexGuard<'_, Programs> {
-        self.programs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Lets the programs run on after this value is gone.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::os::fd::AsRawFd;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,7 @@ use anyhow::{Result, ensure};
 use nix::libc;
 use onemac_testkit::Dice;
 use onemac_testkit::inject::packet_socket;
+use parking_lot::Mutex;
 use socket2::Socket;
 
 use crate::netns::Netns;
@@ -53,7 +54,7 @@ impl SlowCable {
     /// Sets the delay of the frames that come to the host, and of those that leave it.
     pub fn set(&self, into: Delay, out: Delay) {
         for (way, delay) in self.0.iter().zip([into, out]) {
-            *way.lock().unwrap_or_else(PoisonError::into_inner) = delay;
+            *way.lock() = delay;
         }
     }
 }
@@ -80,7 +81,7 @@ fn pass(mut from: &Socket, to: &Socket, delay: &Weak<Mutex<Delay>>) {
     for number in 0u64.. {
         let Some(delay) = delay.upgrade() else { return };
         if let Ok(length) = from.read(&mut buffer) {
-            let Delay { late, jitter, burst } = *delay.lock().unwrap_or_else(PoisonError::into_inner);
+            let Delay { late, jitter, burst } = *delay.lock();
             let due = (began.elapsed() + late + jitter * dice.below(1000) as u32 / 1000).as_millis();
             waiting
                 .insert((due.next_multiple_of(burst.as_millis().max(1)), number), buffer[..length].to_vec());

@@ -3,14 +3,13 @@
 //!
 //! The numbers are smaller than in `test-env/bench/connections`, one run of which proves more.
 
-use std::sync::{Mutex, PoisonError};
-
 use anyhow::{Result, ensure};
 use onemac_test_env::dns::Counts;
 use onemac_test_env::moves::{Kind, Move, Script};
 use onemac_test_env::tcp::Load;
 use onemac_test_env::tcp::trial::{self, Death, Traffic};
 use onemac_test_env::{Plan, addr};
+use parking_lot::Mutex;
 
 /// One cluster at a time: beside others, missing processor time would look like lost packets.
 static ALONE: Mutex<()> = Mutex::new(());
@@ -34,7 +33,7 @@ fn nor_do_they_where_the_cluster_mac_is_a_groups() -> Result<()> {
 }
 
 fn moves(plan: &Plan, count: usize) -> Result<()> {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = ALONE.lock();
     // Covers each kind of move at least once.
     let script = Script::random(1, 4, count, &Kind::ALL);
     let report = trial::moves(plan, &script, TRAFFIC, |row| {
@@ -53,7 +52,7 @@ fn nearly_all(death: &Death) -> usize {
 
 #[test]
 fn a_dead_hosts_clients_are_told_at_once_and_nobody_elses() -> Result<()> {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = ALONE.lock();
     let death = trial::death(&patient(4), &[], TRAFFIC)?;
     eprintln!("{death}");
     death.ensure_told(nearly_all(&death))
@@ -63,7 +62,7 @@ fn a_dead_hosts_clients_are_told_at_once_and_nobody_elses() -> Result<()> {
 /// on those two, or on all three. Its heirs do not reset connections that live elsewhere.
 #[test]
 fn so_are_those_whose_slices_others_have_connections_of() -> Result<()> {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = ALONE.lock();
     let load = Load { connections: 300, addresses: 150, ..Load::USUAL };
     let moves = [Move::Drain(3), Move::Drain(1), Move::Resume(3)];
     let death = trial::death(&patient(4), &moves, Traffic { load, ..TRAFFIC })?;
@@ -74,7 +73,7 @@ fn so_are_those_whose_slices_others_have_connections_of() -> Result<()> {
 
 #[test]
 fn drain_resume_weight_and_reload_lose_no_query() -> Result<()> {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = ALONE.lock();
     let script = Script::random(2, 3, 6, &[Kind::Drain, Kind::Resume, Kind::Weight, Kind::Reload]);
     let calm = |counts: Counts| {
         ensure!(counts.lost == 0, "without any move: {counts}");

@@ -1,16 +1,15 @@
 //! Real faults of real hosts, with 500 clients that send a number every 20 ms: no number ever gets two answers, and in the end
 //! every client is served.
 
-use std::sync::{Mutex, PoisonError};
-
 use anyhow::{Context, Result};
 use onemac_test_env::faults::FAULTS;
+use parking_lot::Mutex;
 
 /// One cluster at a time: the clients' rate uses all that two processors have left.
 static ALONE: Mutex<()> = Mutex::new(());
 
 fn survive(name: &str) -> Result<()> {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = ALONE.lock();
     let fault = FAULTS.iter().find(|fault| fault.name == name).context("no such fault")?;
     eprintln!("{name}: {}", fault.run()?);
     Ok(())

@@ -1,12 +1,12 @@
 //! The lease disturbs no other program, and other programs' changes to nftables do not disturb the host.
 
-use std::sync::{Mutex, PoisonError};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use onemac_test_env::machine::undisturbed;
 use onemac_test_env::{Host, Lab, Plan, dns::Prober, generation};
+use parking_lot::Mutex;
 
 /// While one loads large rulesets, the kernel has no time for the other's packets.
 static ALONE: Mutex<()> = Mutex::new(());
@@ -32,7 +32,7 @@ fn holds_a_lease(host: &Host) -> Result<bool> {
 /// A program that reads a large ruleset starts over at every commit.
 #[test]
 fn an_agent_that_goes_on_renewing_commits_nothing() -> Result<()> {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = ALONE.lock();
     undisturbed(renews_and_commits_nothing)
 }
 
@@ -65,7 +65,7 @@ fn renews_and_commits_nothing() -> Result<()> {
 /// Other programs' transactions, large ones among them: neither side waits for the other.
 #[test]
 fn a_host_keeps_its_lease_while_others_load_large_rulesets() -> Result<()> {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = ALONE.lock();
     undisturbed(keeps_its_lease_beside_large_rulesets)
 }
 

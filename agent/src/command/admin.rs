@@ -4,10 +4,11 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use super::inspect;
 use super::progress::Progress;
 use crate::control::client;
 use crate::failure::{Failure, Result};
-use crate::messages::{AdminCommand, CommandRequest, Done, Moving, Status, slices};
+use crate::messages::{AdminCommand, CommandRequest, Done, Moving, slices};
 use crate::runtime::runtime;
 
 /// Interval at which the agent is asked again.
@@ -26,9 +27,9 @@ pub fn tell(run_dir: &Path, host: Option<String>, command: AdminCommand) -> Resu
 
 /// Error for a name that may be a host's or a service's.
 pub fn which(command: &str, name: &str) -> Failure {
-    Failure::usage(format_args!(
+    usage!(
         "is `{name}` a host or a service? `onemac {command} --host {name}` or `onemac {command} --service {name}`"
-    ))
+    )
 }
 
 /// `onemac drain`.
@@ -51,7 +52,7 @@ pub fn reload(run_dir: &Path, force: bool, wait: bool) -> Result<()> {
 pub(super) fn wait_in_force(run_dir: &Path) -> Result<()> {
     let mut progress = Progress::new();
     loop {
-        let status = status(run_dir)?;
+        let status = inspect::status(run_dir)?;
         match &status.staged {
             Some(staged) if staged.waits_for.is_empty() => {
                 progress.tell("this host is listening for the others".into());
@@ -70,7 +71,7 @@ pub(super) fn wait_in_force(run_dir: &Path) -> Result<()> {
 
 /// `onemac restart`.
 pub fn restart(run_dir: &Path) -> Result<()> {
-    let before = status(run_dir)?;
+    let before = inspect::status(run_dir)?;
     post(run_dir, "/restart", &())?;
     let began = Instant::now();
     let until = began + RESTART;
@@ -78,7 +79,7 @@ pub fn restart(run_dir: &Path) -> Result<()> {
     loop {
         sleep(Duration::from_millis(50));
         progress.pass_time(format!("{} restarts ({} s)", before.host, began.elapsed().as_secs()));
-        match status(run_dir) {
+        match inspect::status(run_dir) {
             Ok(after) if after.run != before.run => {
                 drop(progress);
                 match after.incarnation == before.incarnation {
@@ -110,16 +111,12 @@ pub fn send(run_dir: &Path, what: &str, body: &impl serde::Serialize) -> Result<
     Ok(done.said)
 }
 
-fn status(run_dir: &Path) -> Result<Status> {
-    runtime()?.block_on(client::ask(run_dir, "/status"))
-}
-
 /// Waits until a host accepts nothing of a service and no connection of it is left there.
 fn wait_until_empty(run_dir: &Path, host: Option<String>, service: Option<&str>) -> Result<()> {
     let mut progress = Progress::new();
     loop {
         sleep(POLL);
-        let status = status(run_dir)?;
+        let status = inspect::status(run_dir)?;
         let name = host.as_deref().unwrap_or(&status.host);
         let row = status.hosts.iter().find(|h| h.name.eq_ignore_ascii_case(name));
         let Some(row) = row.filter(|h| h.alive) else {
@@ -128,19 +125,15 @@ fn wait_until_empty(run_dir: &Path, host: Option<String>, service: Option<&str>)
                 progress.tell(here(&status.moving));
                 continue;
             }
-            return Err(Failure::failed(format_args!("{name} is gone: nothing is left there to wait for")));
+            return Err(failed!("{name} is gone: nothing is left there to wait for"));
         };
         if !(service.is_none() || row.drained.iter().any(|s| Some(s.as_str()) == service))
             || service.is_none() && row.drained.is_empty()
         {
-            return Err(Failure::failed(format_args!("{name} was resumed, so this command no longer waits")));
+            return Err(failed!("{name} was resumed, so this command no longer waits"));
         }
-        let owned: u32 = row
-            .slices
-            .iter()
-            .filter(|(s, _)| service.is_none_or(|wanted| wanted == *s))
-            .map(|(_, n)| n)
-            .sum();
+        let slices_of = row.slices.iter().filter(|(s, _)| service.is_none_or(|wanted| wanted == *s));
+        let owned: u32 = slices_of.map(|(_, n)| n).sum();
         let of_service = |name| row.services.get(name).and_then(|standing| standing.moving);
         let moving = service.and_then(of_service).unwrap_or(row.moving);
         let is_wanted = |moving: &&Moving| service.is_none_or(|service| service == moving.service);
@@ -184,10 +177,7 @@ fn here(moving: &[Moving]) -> String {
 /// `3 connections left on slice 17, oldest 4 min`; an age of 0 is not known.
 pub fn left(connections: u32, of: &str, oldest_s: Option<u64>) -> String {
     let what = if connections == 1 { "connection" } else { "connections" };
-    let oldest = match oldest_s.filter(|&s| s > 0) {
-        Some(seconds) => format!(", oldest {}", age(seconds)),
-        None => String::new(),
-    };
+    let oldest = oldest_s.filter(|&s| s > 0).map_or(String::new(), |s| format!(", oldest {}", age(s)));
     format!("{connections} {what} left on {of}{oldest}")
 }
 

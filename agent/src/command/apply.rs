@@ -21,17 +21,17 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     let definition = setup::load_definition(file)?;
     let text = fs::read_to_string(file).map_err(Failure::failed)?;
     if text.len() > LARGEST {
-        return Err(Failure::failed(format_args!(
+        return Err(failed!(
             "{} has more than {LARGEST} bytes: copy it to every host, then run `onemac reload` there",
             file.display()
-        )));
+        ));
     }
     let status: Status = ask(run_dir, "/status")?;
     if !status.protocol.waits_for.is_empty() {
-        return Err(Failure::failed(format_args!(
+        return Err(failed!(
             "an earlier release runs on {}, which takes no definition from others: copy the file there and run `onemac reload` there",
             status.protocol.waits_for.join(", ")
-        )));
+        ));
     }
     for line in run_files::in_force(run_dir).iter().flat_map(|before| describe(before, &definition)) {
         println!("{line}");
@@ -54,7 +54,7 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
         }
         let serves = status.hosts.iter().any(|own| own.name == status.host && status.share(own) > 0.0);
         let new = if serves { "" } else { ". If this host is new, apply the file on one that serves" };
-        return Err(Failure::failed(format_args!("{host} refuses it, so no host uses it: {why}{new}")));
+        return Err(failed!("{host} refuses it, so no host uses it: {why}{new}"));
     }
     let away = definition.hosts.iter().map(|host| host.name.as_str()).filter(|host| !hosts.contains(host));
     let away: Vec<&str> = away.collect();

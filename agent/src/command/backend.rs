@@ -15,7 +15,7 @@ use crate::output::print_json;
 
 pub fn execute(what: Backend) -> Result<()> {
     let (server, command, of) = match what {
-        Backend::List { service, json, run_dir } => return list(&run_dir.run_dir, service.as_deref(), json),
+        Backend::List { service, json, run_dir } => return list(&run_dir, service.as_deref(), json),
         Backend::Weight { server, weight, of } => (server, BackendCommand::Weight(weight), of),
         Backend::Drain { server, wait: false, of } => (server, BackendCommand::Drain, of),
         Backend::Drain { server, wait: true, of } => return drain_and_wait(server, of),
@@ -24,7 +24,7 @@ pub fn execute(what: Backend) -> Result<()> {
         Backend::Reset { of } => (String::new(), BackendCommand::Reset, of),
     };
     let OfService { service, run_dir } = of;
-    admin::post(&run_dir.run_dir, "/backend", &BackendRequest { service, server, command })
+    admin::post(&run_dir, "/backend", &BackendRequest { service, server, command })
 }
 
 /// Interval at which the agent is asked again, and time for which its numbers may be older than the command.
@@ -35,11 +35,11 @@ fn drain_and_wait(server: String, of: OfService) -> Result<()> {
     let OfService { service, run_dir } = of;
     let request =
         BackendRequest { service: service.clone(), server: server.clone(), command: BackendCommand::Drain };
-    admin::post(&run_dir.run_dir, "/backend", &request)?;
+    admin::post(&run_dir, "/backend", &request)?;
     let (began, mut progress) = (Instant::now(), Progress::new());
     loop {
         sleep(POLL);
-        let status: Status = inspect::ask(&run_dir.run_dir, "/status")?;
+        let status: Status = inspect::ask(&run_dir, "/status")?;
         let (left, uncounted) = left(&status, service.as_deref(), &server);
         match left {
             Some(0) if began.elapsed() >= COUNTED => {

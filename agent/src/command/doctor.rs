@@ -25,7 +25,7 @@ pub fn doctor(file: Option<&Path>, host: Option<&str>, run_dir: &Path, json: boo
     match bad {
         _ if examination.agent_missing => Err(Failure::NoAgent("no agent runs here".into())),
         0 => Ok(()),
-        bad => Err(Failure::failed(format_args!("{bad} of {all} findings are bad"))),
+        bad => Err(failed!("{bad} of {all} findings are bad")),
     }
 }
 

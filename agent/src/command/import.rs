@@ -20,14 +20,13 @@ pub fn import(source: &Import) -> Result<()> {
     };
     // `-` and /dev/stdin alike, so that `ipvsadm -S -n` can be read directly.
     let path = if file == Path::new("-") { Path::new("/dev/stdin") } else { file };
-    let bytes =
-        fs::read(path).map_err(|e| Failure::usage(format_args!("cannot read {}: {e}", file.display())))?;
+    let bytes = fs::read(path).map_err(|e| usage!("cannot read {}: {e}", file.display()))?;
     let mut whole = Whole::default();
     whole.add(file, &text(bytes), matches!(source, Import::Keepalived { .. }), 0);
     let imported = read(&whole.text).map_err(|Faults(faults)| {
         let faults: Vec<String> = faults.iter().map(|note| whole.place(note)).collect();
         let begin = if faults.len() > 1 { "\n" } else { " " };
-        Failure::usage(format_args!("nothing was imported:{begin}{}", faults.join("\n")))
+        usage!("nothing was imported:{begin}{}", faults.join("\n"))
     })?;
     print!("{}", imported.yaml);
     for note in &imported.placeholders {
@@ -39,7 +38,7 @@ pub fn import(source: &Import) -> Result<()> {
     match imported.lost.len() {
         0 => Ok(()),
         1 => Err(Failure::failed("one thing could not be carried over, see above")),
-        count => Err(Failure::failed(format_args!("{count} things could not be carried over, see above"))),
+        count => Err(failed!("{count} things could not be carried over, see above")),
     }
 }
 
@@ -147,7 +146,8 @@ mod tests {
 
     #[test]
     fn included_files_stand_in_their_places_and_lines_keep_theirs() {
-        let folder = std::env::temp_dir().join(format!("onemac-import-{}", std::process::id()));
+        let folder = tempfile::tempdir().unwrap();
+        let folder = folder.path();
         fs::create_dir_all(folder.join("conf.d")).unwrap();
         for (name, text) in [("b.conf", "three\n"), ("a.conf", "one\ntwo\n"), ("c.txt", "no\n")] {
             fs::write(folder.join("conf.d").join(name), text).unwrap();
@@ -155,7 +155,7 @@ mod tests {
         let main = folder.join("main.conf");
         let mut whole = Whole::default();
         whole.add(&main, "zero\n  include conf.d/*.conf # all\nfour\ninclude gone.conf\nfive\n", true, 0);
-        fs::remove_dir_all(&folder).unwrap();
+        fs::remove_dir_all(folder).unwrap();
         assert_eq!(whole.text, "zero\none\ntwo\nthree\nfour\ninclude gone.conf\nfive\n");
         let place = |line| whole.place(&Note { line: Some(line), what: "x".into() });
         let places: Vec<String> = (1..=7).map(place).collect();

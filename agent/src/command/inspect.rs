@@ -20,20 +20,22 @@ pub fn ask<T: DeserializeOwned>(run_dir: &Path, question: &str) -> Result<T> {
     runtime()?.block_on(client::ask(run_dir, question))
 }
 
+pub fn status(run_dir: &Path) -> Result<Status> {
+    ask(run_dir, "/status")
+}
+
 /// Fails if the cluster has no service of that name.
 pub fn known_service(status: &Status, name: Option<&str>) -> Result<()> {
     let known: Vec<&str> = status.services.iter().map(|s| s.name.as_str()).collect();
     match name.filter(|name| !known.contains(name)) {
         None => Ok(()),
-        Some(name) => {
-            Err(Failure::usage(format_args!("no service `{name}`; the services are {}", known.join(", "))))
-        }
+        Some(name) => Err(usage!("no service `{name}`; the services are {}", known.join(", "))),
     }
 }
 
 /// The agent's status, with the packet counters, which only the kernel knows.
 pub fn whole_status(run_dir: &Path) -> Result<Status> {
-    let mut status: Status = ask(run_dir, "/status")?;
+    let mut status = status(run_dir)?;
     status.counters.packets = traffic::Counters::default().read();
     Ok(status)
 }
@@ -75,12 +77,7 @@ pub fn owner_by_file(
     let alive = setup::alive_hosts(&definition, alive)?;
     let known = setup::services(&definition);
     let service = service.unwrap_or_else(|| known.first().cloned().unwrap_or_default());
-    if !known.contains(&service) {
-        return Err(Failure::usage(format_args!(
-            "no service `{service}` in the definition; its services are {}",
-            known.join(", ")
-        )));
-    }
+    for_core::check_service(&definition, &service).map_err(Failure::usage)?;
     setup::needs_port(&definition, &service, port).map_err(Failure::usage)?;
     let affinity = setup::affinity(&definition, &service);
     let slice = affinity.slice_of(client, port, definition.slices, secrets.hash_seed());

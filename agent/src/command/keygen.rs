@@ -5,7 +5,7 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::secret::{Secret, Secrets};
 
 /// Makes a secret for a new cluster, in a new file or printed.
@@ -22,11 +22,11 @@ pub fn create(file: Option<&Path>) -> Result<()> {
         })
     });
     written.map_err(|e| match e.kind() {
-        std::io::ErrorKind::AlreadyExists => Failure::failed(format_args!(
+        std::io::ErrorKind::AlreadyExists => failed!(
             "{0} is there already and is not overwritten; to change the secret of a cluster: onemac keygen --add {0}",
             file.display()
-        )),
-        _ => Failure::failed(format_args!("cannot write {}: {e}", file.display())),
+        ),
+        _ => failed!("cannot write {}: {e}", file.display()),
     })
 }
 
@@ -35,10 +35,10 @@ pub fn add(file: &Path) -> Result<()> {
     let shown = file.display();
     let before = Secrets::load(file)?;
     let Some(after) = before.with(Secret::random()?) else {
-        return Err(Failure::failed(format_args!(
+        return Err(failed!(
             "{shown} holds two secrets already: finish that change first, with `onemac keygen --drop {shown}` when \
              `onemac status` says so on every host"
-        )));
+        ));
     };
     after.replace(file)?;
     if let [new, old] = after.ids()[..] {
@@ -56,9 +56,9 @@ pub fn drop(file: &Path) -> Result<()> {
     let shown = file.display();
     let before = Secrets::load(file)?;
     let Some(after) = before.without_second() else {
-        return Err(Failure::failed(format_args!(
+        return Err(failed!(
             "{shown} holds one secret: there is none to drop; a change begins with `onemac keygen --add {shown}`"
-        )));
+        ));
     };
     after.replace(file)?;
     if let [new, old] = before.ids()[..] {

@@ -24,7 +24,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use onemac_definition::{Method, Mode, Server, ServerAddress, Service};
+use onemac_definition::{Definition, Method, Mode, Server, ServerAddress, Service};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::{Command, complete};
@@ -44,7 +44,7 @@ const COMES_BACK: Duration = Duration::from_secs(3);
 pub fn execute(command: Command) -> Result<()> {
     match command {
         Command::Run { config, host, record, run_dir } => {
-            run::run(&config, host.as_deref(), record.as_deref(), &run_dir.run_dir)
+            run::run(&config, host.as_deref(), record.as_deref(), &run_dir)
         }
         Command::Check { file } => check(&file),
         Command::Plan { file, host, alive, short, json } => {
@@ -60,42 +60,38 @@ pub fn execute(command: Command) -> Result<()> {
             let client = client.to_canonical();
             match config {
                 Some(file) => inspect::owner_by_file(client, port, service, &file, alive.as_deref(), json),
-                None => inspect::owner_by_agent(client, port, service.as_deref(), &run_dir.run_dir, json),
+                None => inspect::owner_by_agent(client, port, service.as_deref(), &run_dir, json),
             }
         }
-        Command::Status { check: true, service, run_dir, .. } => {
-            verdict::check(&run_dir.run_dir, service.as_deref())
-        }
-        Command::Status { json, run_dir, .. } => status::status(&run_dir.run_dir, json),
+        Command::Status { check: true, service, run_dir, .. } => verdict::check(&run_dir, service.as_deref()),
+        Command::Status { json, run_dir, .. } => status::status(&run_dir, json),
         Command::Doctor { file, host, json, run_dir } => {
-            doctor::doctor(file.as_deref(), host.as_deref(), &run_dir.run_dir, json)
+            doctor::doctor(file.as_deref(), host.as_deref(), &run_dir, json)
         }
-        Command::Slices { json, run_dir } => slices::slices(&run_dir.run_dir, json),
-        Command::Top { run_dir } => top::top(&run_dir.run_dir),
-        Command::Events { follow, json, run_dir } => events::events(&run_dir.run_dir, follow, json),
+        Command::Slices { json, run_dir } => slices::slices(&run_dir, json),
+        Command::Top { run_dir } => top::top(&run_dir),
+        Command::Events { follow, json, run_dir } => events::events(&run_dir, follow, json),
         Command::Metrics { run_dir } => {
-            let status = inspect::whole_status(&run_dir.run_dir)?;
+            let status = inspect::whole_status(&run_dir)?;
             print!("{}", metrics::text(Arc::new(status)).map_err(Failure::failed)?);
             Ok(())
         }
         Command::Drain { name: Some(name), .. } => Err(admin::which("drain", &name)),
         Command::Resume { name: Some(name), .. } => Err(admin::which("resume", &name)),
-        Command::Drain { host, service, wait, run_dir, .. } => {
-            admin::drain(&run_dir.run_dir, host, service, wait)
-        }
+        Command::Drain { host, service, wait, run_dir, .. } => admin::drain(&run_dir, host, service, wait),
         Command::Resume { host, service, run_dir, .. } => {
-            admin::tell(&run_dir.run_dir, host, AdminCommand::Resume { service })
+            admin::tell(&run_dir, host, AdminCommand::Resume { service })
         }
         Command::Weight { host, weight, run_dir } => {
-            admin::tell(&run_dir.run_dir, Some(host), AdminCommand::Weight { weight })
+            admin::tell(&run_dir, Some(host), AdminCommand::Weight { weight })
         }
         Command::Backend { what } => backend::execute(what),
-        Command::Reload { force, wait, run_dir } => admin::reload(&run_dir.run_dir, force, wait),
-        Command::Apply { file, force, run_dir } => apply::apply(&run_dir.run_dir, &file, force),
-        Command::Restart { run_dir } => admin::restart(&run_dir.run_dir),
+        Command::Reload { force, wait, run_dir } => admin::reload(&run_dir, force, wait),
+        Command::Apply { file, force, run_dir } => apply::apply(&run_dir, &file, force),
+        Command::Restart { run_dir } => admin::restart(&run_dir),
         Command::Replay { file, all } => replay::replay(&file, all),
-        Command::Clean { left: true, run_dir } => clean_left(&run_dir.run_dir),
-        Command::Clean { run_dir, .. } => clean(&run_dir.run_dir),
+        Command::Clean { left: true, run_dir } => clean_left(&run_dir),
+        Command::Clean { run_dir, .. } => clean(&run_dir),
         Command::Keygen { add: Some(file), .. } => keygen::add(&file),
         Command::Keygen { drop: Some(file), .. } => keygen::drop(&file),
         Command::Keygen { file, .. } => keygen::create(file.as_deref()),
@@ -111,16 +107,10 @@ pub fn execute(command: Command) -> Result<()> {
 
 fn check(file: &Path) -> Result<()> {
     let definition = setup::read_definition(file)?;
-    println!(
-        "{}: cluster {}, {} host{}, {} shared address{}, {} slices: good",
-        file.display(),
-        definition.cluster,
-        definition.hosts.len(),
-        if definition.hosts.len() == 1 { "" } else { "s" },
-        definition.vips.len(),
-        if definition.vips.len() == 1 { "" } else { "es" },
-        definition.slices
-    );
+    let Definition { cluster, hosts, vips, slices, .. } = &definition;
+    let count = |n: usize, noun, more| format!("{n} {noun}{}", if n == 1 { "" } else { more });
+    let (hosts, vips) = (count(hosts.len(), "host", "s"), count(vips.len(), "shared address", "es"));
+    println!("{}: cluster {cluster}, {hosts}, {vips}, {slices} slices: good", file.display());
     for idle in definition.not_yet() {
         eprintln!("note: `run` and `plan` refuse {idle}");
     }
@@ -141,16 +131,13 @@ fn check(file: &Path) -> Result<()> {
     }
     // A definition may be checked on a machine without the secret.
     let secret = setup::secret_path(file, &definition);
-    match secret.exists() {
-        false => eprintln!(
-            "note: there is no secret {0}: `onemac keygen {0}` makes one, the same for every host",
-            secret.display()
-        ),
-        true => {
-            if let Err(why) = Secrets::load(&secret) {
-                eprintln!("note: {why}");
-            }
-        }
+    if !secret.exists() {
+        let secret = secret.display();
+        eprintln!(
+            "note: there is no secret {secret}: `onemac keygen {secret}` makes one, the same for every host"
+        );
+    } else if let Err(why) = Secrets::load(&secret) {
+        eprintln!("note: {why}");
     }
     Ok(())
 }

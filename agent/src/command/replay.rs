@@ -10,13 +10,13 @@ use onemac_core::time::Time;
 use onemac_rules::MacAddr;
 
 use crate::daemon::event_log;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::record::{self, Entry, RunHeader};
 
 /// Feeds a recording to the core again and prints every input that led to a decision, and the decision;
 /// with `all`, every input.
 pub fn replay(path: &Path, all: bool) -> Result<()> {
-    let cannot = |e: std::io::Error| Failure::failed(format_args!("cannot replay {}: {e}", path.display()));
+    let cannot = |e: std::io::Error| failed!("cannot replay {}: {e}", path.display());
     let mut run: Option<(RunHeader, Node)> = None;
     for entry in record::read(path).map_err(cannot)? {
         match entry.map_err(cannot)? {
@@ -28,10 +28,7 @@ pub fn replay(path: &Path, all: bool) -> Result<()> {
             }
             Entry::Told(now, input) => {
                 let Some((header, node)) = &mut run else {
-                    return Err(Failure::failed(format_args!(
-                        "{} does not begin with the start of an agent",
-                        path.display()
-                    )));
+                    return Err(failed!("{} does not begin with the start of an agent", path.display()));
                 };
                 let why = describe(&input);
                 node.handle(now, input);
@@ -41,7 +38,7 @@ pub fn replay(path: &Path, all: bool) -> Result<()> {
     }
     match run {
         Some(_) => Ok(()),
-        None => Err(Failure::failed(format_args!("{} is empty", path.display()))),
+        None => Err(failed!("{} is empty", path.display())),
     }
 }
 

@@ -14,7 +14,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::daemon::{self, close_inherited};
 use crate::events;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::journal::{self, Entries, Journal};
 use crate::log::Log;
 use crate::priority;
@@ -31,8 +31,7 @@ pub fn run(config: &Path, host: Option<&str>, record: Option<&Path>, run_dir: &P
     close_inherited();
     // Before any thread, which inherits the priority: a starved thread would delay all that share a lock with it.
     let raised = priority::raise();
-    let (log, journal) =
-        open_log().map_err(|e| Failure::failed(format_args!("cannot start the log: {e}")))?;
+    let (log, journal) = open_log().map_err(cannot!("start the log"))?;
     let _last_lines = LastLines(log.clone());
     start_log(&log, journal);
     if let Err(error) = raised {

@@ -96,18 +96,8 @@ fn ranges(numbers: &[u32]) -> Vec<String> {
 
 /// Words in lines, each below the first word.
 fn folded(label: &str, words: &[String]) -> String {
-    let indent = label.chars().count();
-    let (mut text, mut column) = (label.to_owned(), indent);
-    for word in words {
-        if column > indent && column + word.len() + 1 > WIDTH {
-            text += &format!("\n{:indent$}", "");
-            column = indent;
-        }
-        let gap = if column > indent { " " } else { "" };
-        text += &format!("{gap}{word}");
-        column += gap.len() + word.len();
-    }
-    text + "\n"
+    let words = [&label[..label.len() - 1]].into_iter().chain(words.iter().map(String::as_str));
+    crate::names::folded(words, WIDTH, label.chars().count()).join("\n") + "\n"
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use super::inspect::{sorted_status, whole_status};
 use super::{admin, backend_table};
 use crate::failure::Result;
 use crate::messages::{Host, RETURNS, Status, Warning, slices};
-use crate::names::{NAMES, some};
+use crate::names::{NAMES, folded, some};
 use crate::output::print_json;
 use crate::troubles::troubles;
 use crate::{doctor, setup};
@@ -75,16 +75,7 @@ fn broken(line: &str, width: usize) -> Vec<String> {
     if line.chars().count() <= width || line.trim_start().contains("  ") {
         return vec![line.into()];
     }
-    let mut words = line.split(' ');
-    let (mut rows, mut row) = (Vec::new(), words.next().unwrap_or_default().to_owned());
-    for word in words {
-        if row.chars().count() + word.chars().count() >= width {
-            rows.push(std::mem::replace(&mut row, " ".repeat(4)));
-        }
-        row = row + " " + word;
-    }
-    rows.push(row);
-    rows
+    folded(line.split(' '), width, 5)
 }
 
 /// The lines that fit on a screen above the next prompt, and the number of the others.

@@ -59,33 +59,30 @@ async fn understand<T: DeserializeOwned>(
 ) -> Result<T> {
     let asked = tokio::time::timeout(PATIENCE, answer).await;
     let body = asked.map_err(|_| {
-        Failure::failed(format_args!(
+        failed!(
             "the agent in {} does not answer: it is stopped or hung (its kernel stops accepting when the lease expires)",
             run_dir.display()
-        ))
+        )
     })??;
-    serde_json::from_slice(&body).map_err(|e| {
-        Failure::failed(format_args!(
-            "cannot read the agent's answer: {e}; is this program of another version?"
-        ))
-    })
+    serde_json::from_slice(&body)
+        .map_err(|e| failed!("cannot read the agent's answer: {e}; is this program of another version?"))
 }
 
 async fn send(run_dir: &Path, request: Builder, body: Bytes) -> Result<Bytes> {
     let _hangup = HangupIsError::begin();
     let path = socket_path(run_dir);
     let stream = UnixStream::connect(&path).await.map_err(|e| match e.kind() {
-        std::io::ErrorKind::PermissionDenied => Failure::failed(format_args!(
+        std::io::ErrorKind::PermissionDenied => failed!(
             "no permission to ask the agent at {}: {e}; run this as root",
             path.display()
-        )),
+        ),
         _ => Failure::NoAgent(format!(
             "no agent answers at {} ({e}); is it running? (systemctl status {}; --instance or --run-dir picks another)",
             path.display(),
             crate::instance::names().unit
         )),
     })?;
-    let lost = |e: hyper::Error| Failure::failed(format_args!("the connection to the agent was lost: {e}"));
+    let lost = |e: hyper::Error| failed!("the connection to the agent was lost: {e}");
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
     tokio::spawn(connection);

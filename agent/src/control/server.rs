@@ -34,11 +34,8 @@ pub enum Question {
     Command(CommandRequest, Answer),
     /// Change a real server, on every host.
     Backend(BackendRequest, Answer),
-    /// Read the definition again; one by which no host would serve only if `meant`.
-    Reload {
-        meant: bool,
-        answer: Answer,
-    },
+    /// Read the definition again; one by which no host would serve only if that is meant.
+    Reload(bool, Answer),
     /// Restart the program in the same incarnation.
     Restart(Answer),
 }
@@ -54,9 +51,7 @@ const LOOK: Duration = Duration::from_secs(2);
 
 /// Creates the socket, which only its owner may use.
 fn bind(path: &Path) -> Result<UnixListener> {
-    let cannot = |e: std::io::Error| {
-        Failure::failed(format_args!("cannot open the control socket {}: {e}", path.display()))
-    };
+    let cannot = |e: std::io::Error| failed!("cannot open the control socket {}: {e}", path.display());
     // This process holds the host's lock, so the agent that left a socket here is dead.
     match fs::remove_file(path) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(cannot(e)),
@@ -72,26 +67,16 @@ pub fn open(path: &Path, events: Events) -> Result<mpsc::Receiver<Question>> {
     let mut listener = bind(path)?;
     // Few ask at once: one operator and some tools; further questions wait.
     let (questions, inbox) = mpsc::channel(16);
+    let reload =
+        |meant| post(move |State(to): Loop| command(to, move |answer| Question::Reload(meant, answer)));
     let router = Router::new()
         .route("/status", get(|State(to): Loop| ask(to, Question::Status)))
         .route("/slices", get(|State(to): Loop| ask(to, Question::Slices)))
         .route("/owner", get(owner))
-        .route(
-            "/order",
-            post(|State(to): Loop, Json(it)| command(to, |answer| Question::Command(it, answer))),
-        )
-        .route(
-            "/backend",
-            post(|State(to): Loop, Json(it)| command(to, |answer| Question::Backend(it, answer))),
-        )
-        .route(
-            "/reload",
-            post(|State(to): Loop| command(to, |answer| Question::Reload { meant: false, answer })),
-        )
-        .route(
-            "/reload/force",
-            post(|State(to): Loop| command(to, |answer| Question::Reload { meant: true, answer })),
-        )
+        .route("/order", post(|State(to): Loop, Json(it)| command(to, |to| Question::Command(it, to))))
+        .route("/backend", post(|State(to): Loop, Json(it)| command(to, |to| Question::Backend(it, to))))
+        .route("/reload", reload(false))
+        .route("/reload/force", reload(true))
         .route("/restart", post(|State(to): Loop| command(to, Question::Restart)))
         .route_layer(from_fn(refuse_late))
         .with_state(questions)
@@ -125,7 +110,8 @@ async fn removed(path: &Path) {
     }
 }
 
-type Loop = State<mpsc::Sender<Question>>;
+type Queue = mpsc::Sender<Question>;
+type Loop = State<Queue>;
 
 #[derive(Deserialize)]
 struct OwnerQuery {
@@ -135,9 +121,7 @@ struct OwnerQuery {
 }
 
 async fn owner(State(to): Loop, Query(query): Query<OwnerQuery>) -> Response {
-    let (answer, waiting) = oneshot::channel();
-    let _ = to.send(Question::Owner(query.client, query.port, query.service, answer)).await;
-    match waiting.await {
+    match put(to, |answer| Question::Owner(query.client, query.port, query.service, answer)).await {
         Ok(Ok(owner)) => Json(owner).into_response(),
         Ok(Err(why)) => (StatusCode::NOT_FOUND, why).into_response(),
         Err(_) => ending(),
@@ -175,10 +159,8 @@ async fn refuse_late(request: Request, next: Next) -> Response {
     next.run(request).await
 }
 
-async fn command(to: mpsc::Sender<Question>, question: impl FnOnce(Answer) -> Question) -> Response {
-    let (answer, waiting) = oneshot::channel();
-    let _ = to.send(question(answer)).await;
-    match waiting.await {
+async fn command(to: Queue, question: impl FnOnce(Answer) -> Question) -> Response {
+    match put(to, question).await {
         Ok(Ok(said)) => Json(Done { said }).into_response(),
         Ok(Err(Failure::Usage(why) | Failure::File(why))) => (StatusCode::BAD_REQUEST, why).into_response(),
         Ok(Err(why)) => (StatusCode::CONFLICT, why.to_string()).into_response(),
@@ -186,16 +168,15 @@ async fn command(to: mpsc::Sender<Question>, question: impl FnOnce(Answer) -> Qu
     }
 }
 
-async fn ask<T: Serialize>(
-    to: mpsc::Sender<Question>,
-    question: impl FnOnce(oneshot::Sender<T>) -> Question,
-) -> Response {
+async fn ask<T: Serialize>(to: Queue, question: fn(oneshot::Sender<T>) -> Question) -> Response {
+    put(to, question).await.map_or_else(|_| ending(), |answer| Json(answer).into_response())
+}
+
+/// Passes a question to the loop, and waits for its answer.
+async fn put<T>(to: Queue, question: impl FnOnce(oneshot::Sender<T>) -> Question) -> Result<T> {
     let (answer, waiting) = oneshot::channel();
     let _ = to.send(question(answer)).await;
-    match waiting.await {
-        Ok(answer) => Json(answer).into_response(),
-        Err(_) => ending(),
-    }
+    waiting.await.map_err(Failure::failed)
 }
 
 fn ending() -> Response {

@@ -33,7 +33,7 @@ impl Announcements {
         }
         (self.left, self.due) = (self.left - 1, now + PAUSE);
         let kernel = Arc::clone(kernel);
-        kernel.links().runtime.clone().spawn(async move {
+        kernel.links.runtime.clone().spawn(async move {
             if let Err(error) = kernel.announce().await {
                 tracing::warn!(
                     "cannot announce the shared addresses, so clients may look for them elsewhere: {error}"

@@ -69,8 +69,8 @@ mod tests {
 
     #[test]
     fn the_former_text_stays_beside_and_comes_back_once() {
-        let dir = std::env::temp_dir().join(format!("onemac-applied-{}", std::process::id()));
-        fs::create_dir_all(&dir).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
         let file = dir.join("cluster.yaml");
         fs::write(&file, "one").unwrap();
         let texts =
@@ -89,6 +89,5 @@ mod tests {
         assert_eq!(edit_lost(&file, "one", &in_force), None, "the edit itself is applied");
         fs::write(&file, text).unwrap();
         assert_eq!(edit_lost(&file, "two", &in_force), None);
-        fs::remove_dir_all(&dir).unwrap();
     }
 }

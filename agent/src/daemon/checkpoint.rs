@@ -7,13 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use onemac_core::node::Checkpoint;
-use onemac_core::time::Time;
 use onemac_core::view::DefinitionId;
 use serde::{Deserialize, Serialize};
 
 use crate::clock;
 use crate::files;
-use crate::kernel::sysctl::whereabouts;
 use crate::messages::VERSION;
 use crate::warnings::Warnings;
 
@@ -54,16 +52,14 @@ pub struct CheckpointFile {
     warnings: Warnings,
     /// Whether the wanted contents are not written yet.
     unwritten: bool,
-    /// Time of the last slow write, while the warning of it stands.
-    slow: Option<Time>,
 }
 
 impl CheckpointFile {
     /// Writes nothing yet; the last agent's checkpoint stays.
     pub fn new(run_dir: &Path, host: &str, definition: DefinitionId, warnings: Warnings) -> Self {
-        let (boot, host) = (whereabouts().0, host.into());
+        let (boot, host) = (files::boot(), host.into());
         let content = FileContent { form: FORM, boot, host, definition, speaks: VERSION, core: None };
-        CheckpointFile { path: path(run_dir), content, warnings, unwritten: false, slow: None }
+        CheckpointFile { path: run_dir.join(FILE), content, warnings, unwritten: false }
     }
 
     /// Returns the last agent's checkpoint, if it belongs to this boot, host and definition. If that agent used another version
@@ -77,7 +73,7 @@ impl CheckpointFile {
     }
 
     fn read(&self) -> Option<FileContent> {
-        let mut last: FileContent = serde_json::from_slice(&fs::read(&self.path).ok()?).ok()?;
+        let mut last: FileContent = files::read(&self.path)?;
         let FileContent { boot, host, definition, .. } = &self.content;
         let same = (last.form, &last.boot, &last.host, last.definition) == (FORM, boot, host, *definition);
         if last.speaks != VERSION {
@@ -97,29 +93,21 @@ impl CheckpointFile {
     pub fn keep_within(&mut self, heartbeat: Duration, core: Option<Box<Checkpoint>>) {
         let began = clock::now();
         self.keep(core);
-        let ended = clock::now();
-        let took = ended.since(began);
+        let took = clock::now().since(began);
         if took > heartbeat {
-            self.slow = Some(ended);
-            self.warnings.raise(
-                SLOW,
-                format!(
-                    "a write to the run directory took {} ms; a write that takes a lease costs this host its slices",
-                    took.as_millis()
-                ),
-                "put the run directory on a tmpfs, as /run is (--run-dir)",
+            let ms = took.as_millis();
+            let what = format!(
+                "a write to the run directory took {ms} ms; a write that takes a lease costs this host its slices"
             );
+            let advice = "put the run directory on a tmpfs, as /run is (--run-dir)";
+            self.warnings.raise_for(SLOW, SLOW_STANDS, what, advice);
         }
     }
 
-    /// Repeats a failed write. Ends the warning of a slow write some time after it.
-    pub fn settle(&mut self, now: Time) {
+    /// Repeats a failed write.
+    pub fn settle(&mut self) {
         if self.unwritten {
             self.write();
-        }
-        if self.slow.is_some_and(|at| now.since(at) > SLOW_STANDS) {
-            self.slow = None;
-            self.warnings.clear(SLOW);
         }
     }
 
@@ -131,9 +119,7 @@ impl CheckpointFile {
 
     /// Writes the file, or removes it if that fails: an agent that read an older one would contradict later reports.
     fn write(&mut self) -> bool {
-        let written = serde_json::to_vec(&self.content)
-            .map_err(Into::into)
-            .and_then(|bytes| files::replace(&self.path, &bytes));
+        let written = files::write(&self.path, &self.content);
         self.unwritten = written.is_err();
         let Err(why) = written else {
             self.warnings.clear(WARNING);
@@ -159,12 +145,7 @@ impl CheckpointFile {
 
 /// Returns the definition for which the last agent set the kernel up.
 pub fn definition(run_dir: &Path) -> Option<DefinitionId> {
-    let last: FileContent = serde_json::from_slice(&fs::read(path(run_dir)).ok()?).ok()?;
-    Some(last.definition)
-}
-
-fn path(run_dir: &Path) -> PathBuf {
-    run_dir.join(FILE)
+    Some(files::read::<FileContent>(&run_dir.join(FILE))?.definition)
 }
 
 #[cfg(test)]
@@ -198,12 +179,12 @@ mod tests {
         // Holds for this thread and its children.
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
         mount(&["--make-rprivate"], Path::new("/"));
-        let dir = std::env::temp_dir().join(format!("onemac-checkpoint-full-{}", std::process::id()));
-        fs::create_dir_all(&dir).unwrap();
-        mount(&["-t", "tmpfs", "-o", "size=64k", "tmpfs"], &dir);
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        mount(&["-t", "tmpfs", "-o", "size=64k", "tmpfs"], dir);
         let id = DefinitionId([1; 16]);
         let warnings = Warnings::default();
-        let mut file = CheckpointFile::new(&dir, "a", id, warnings.clone());
+        let mut file = CheckpointFile::new(dir, "a", id, warnings.clone());
         let said = || warnings.list().into_iter().map(|w| w.what + "; " + &w.advice).collect::<String>();
         assert!(file.keep(Some(checkpoint(id))));
 
@@ -211,49 +192,47 @@ mod tests {
         let _ = fs::write(dir.join("large"), vec![0; 1 << 20]);
         assert!(!file.keep(Some(checkpoint(id))));
         assert_eq!(file.read(), None);
-        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "the large file alone");
+        assert_eq!(fs::read_dir(dir).unwrap().count(), 1, "the large file alone");
         assert!(said().contains("life.json") && said().contains("start a new incarnation"), "{}", said());
         fs::remove_file(dir.join("large")).unwrap();
         assert!(file.keep(Some(checkpoint(id))));
         assert_eq!(said(), "");
 
-        mount(&["-o", "remount,ro"], &dir);
+        mount(&["-o", "remount,ro"], dir);
         assert!(!file.keep(None));
         let path = dir.join("life.json").display().to_string();
         assert!(said().contains(&format!("remove {path} before you start an agent")), "{}", said());
         // The next agent distrusts a checkpoint that it cannot replace.
-        let mut next = CheckpointFile::new(&dir, "a", id, Warnings::default());
+        let mut next = CheckpointFile::new(dir, "a", id, Warnings::default());
         assert!(next.read().is_some() && next.take_over().is_none());
-        mount(&["-o", "remount,rw"], &dir);
-        file.settle(clock::now());
+        mount(&["-o", "remount,rw"], dir);
+        file.settle();
         assert_eq!((said().as_str(), next.take_over().unwrap().core), ("", None));
-        assert!(Command::new("umount").arg(&dir).status().unwrap().success());
-        fs::remove_dir_all(&dir).unwrap();
+        assert!(Command::new("umount").arg(dir).status().unwrap().success());
     }
 
     #[test]
     fn a_slow_write_is_told_for_a_while() {
-        let dir = std::env::temp_dir().join(format!("onemac-checkpoint-slow-{}", std::process::id()));
-        fs::create_dir_all(&dir).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
         let id = DefinitionId([1; 16]);
         let warnings = Warnings::default();
-        let mut file = CheckpointFile::new(&dir, "a", id, warnings.clone());
+        let mut file = CheckpointFile::new(dir, "a", id, warnings.clone());
         file.keep_within(Duration::from_secs(3600), Some(checkpoint(id)));
         assert_eq!(warnings.list(), []);
         file.keep_within(Duration::ZERO, Some(checkpoint(id)));
-        file.settle(clock::now());
+        warnings.expire(clock::now());
         assert!(warnings.list()[0].what.contains("a write to the run directory took"));
-        file.settle(clock::now() + SLOW_STANDS + Duration::from_secs(1));
+        warnings.expire(clock::now() + SLOW_STANDS + Duration::from_secs(1));
         assert_eq!(warnings.list(), []);
-        fs::remove_dir_all(&dir).unwrap();
     }
 
     #[test]
     fn a_checkpoint_is_read_by_the_same_host_and_definition_only() {
-        let dir = std::env::temp_dir().join(format!("onemac-checkpoint-{}", std::process::id()));
-        fs::create_dir_all(&dir).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
         let id = DefinitionId([1; 16]);
-        let new = |host, id| CheckpointFile::new(&dir, host, id, Warnings::default());
+        let new = |host, id| CheckpointFile::new(dir, host, id, Warnings::default());
         let mut file = new("a", id);
         assert_eq!(file.read(), None);
         let checkpoint = checkpoint(id);
@@ -266,6 +245,5 @@ mod tests {
         assert_eq!(new("a", DefinitionId([2; 16])).read(), None);
         fs::write(dir.join("life.json"), b"{").unwrap();
         assert_eq!(file.read(), None);
-        fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -25,10 +25,7 @@ impl Checks {
             None if jobs.is_empty() => {}
             None => {
                 let started = Runner::start(jobs, u64::from_le_bytes(random::bytes()?), clock::now);
-                self.0 = Some(
-                    started
-                        .map_err(|e| Failure::failed(format_args!("cannot start the health checks: {e}")))?,
-                );
+                self.0 = Some(started.map_err(cannot!("start the health checks"))?);
             }
         }
         Ok(())

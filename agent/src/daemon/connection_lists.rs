@@ -12,6 +12,7 @@ use onemac_rules::ELSEWHERE_MAX;
 
 use super::conntrack_scan::{Clients, ConntrackScanner};
 use super::context::Context;
+use crate::failure::Result;
 use crate::gossip::peer_message::{ConnectionList, PeerMessage};
 
 /// Limit of clients in one message, at most 20 bytes each, unless a single slice has more: small enough for a few fragments.
@@ -28,8 +29,8 @@ pub struct Connections {
 }
 
 impl Connections {
-    pub fn new() -> Self {
-        Connections { scanner: ConntrackScanner::new(), lists: ConnectionLists::new(ELSEWHERE_MAX) }
+    pub fn new() -> Result<Self> {
+        Ok(Connections { scanner: ConntrackScanner::new()?, lists: ConnectionLists::new(ELSEWHERE_MAX) })
     }
 
     pub fn scan(&mut self, context: &Context, node: &Node) {

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::thread;
 use std::time::Duration;
 
 use onemac_core::node::{ConntrackScan, Node};
@@ -16,6 +15,8 @@ use tokio::sync::mpsc;
 
 use super::context::Context;
 use crate::clock;
+use crate::failure::Result;
+use crate::kernel::addresses;
 use crate::setup;
 
 /// Time from a move to the first scan, least time between two scans, and least pause as a multiple of the last scan. A scan costs
@@ -62,22 +63,12 @@ pub struct ConntrackScanner {
 }
 
 impl ConntrackScanner {
-    pub fn new() -> Self {
+    pub fn new() -> Result<Self> {
         let (done, results) = mpsc::unbounded_channel();
         let (scans, inbox) = std::sync::mpsc::channel();
-        let spawned = thread::Builder::new().name("scanner".into()).spawn(move || scan_all(&inbox, &done));
-        if let Err(error) = spawned {
-            tracing::warn!("cannot start the thread that lists connections: {error}");
-        }
-        ConntrackScanner {
-            scans,
-            results,
-            due: None,
-            rested: Time(0),
-            running: false,
-            living: None,
-            failed: false,
-        }
+        crate::runtime::thread("scanner", move || scan_all(&inbox, &done))?;
+        let (due, rested, living) = (None, Time(0), None);
+        Ok(ConntrackScanner { scans, results, due, rested, running: false, living, failed: false })
     }
 
     pub fn due(&self) -> Option<Time> {
@@ -103,13 +94,8 @@ impl ConntrackScanner {
     pub fn start(&mut self, context: &Context, id: DefinitionId, with_clients: bool) {
         self.running = true;
         self.due = None;
-        let scan = Scan {
-            definition: context.definition.clone(),
-            seed: context.secrets.hash_seed(),
-            id,
-            with_clients,
-        };
-        let _ = self.scans.send(scan);
+        let (definition, seed) = (context.definition.clone(), context.secrets.hash_seed());
+        let _ = self.scans.send(Scan { definition, seed, id, with_clients });
     }
 
     /// Waits for the next result, and returns it for the core.
@@ -152,7 +138,7 @@ fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSende
         });
         let found = connections.inspect_err(|error| tracing::debug!("{error}")).ok();
         let found = found.map(|mut connections| {
-            let own = if definition.router { setup::own_addresses() } else { BTreeSet::new() };
+            let own = if definition.router { addresses::of(None).collect() } else { BTreeSet::new() };
             let sessions = setup::follow(&definition).sessions;
             connections.retain(|c| {
                 let stays = || c.is_live() && sessions.contains(service_of(&definition, c));
@@ -246,7 +232,7 @@ mod tests {
     /// A scan that took a second is followed by a pause of ten, even if another one is urgent.
     #[tokio::test]
     async fn a_request_does_not_shorten_the_pause_after_a_long_scan() {
-        let mut scanner = ConntrackScanner::new();
+        let mut scanner = ConntrackScanner::new().unwrap();
         let began = clock::now() - Duration::from_secs(1);
         scanner.running = true;
         let (done, results) = mpsc::unbounded_channel();

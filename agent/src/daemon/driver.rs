@@ -157,7 +157,7 @@ impl Driver {
                     self.handle(Input::Scanned(scan));
                 },
                 Some(question) = inputs.questions.recv() => self.answer(question).await,
-                Some(checked) = self.requests.restart.checked() => self.requests.restart.decide(clock::now(), checked),
+                Some(Ok(checked)) = self.requests.restart.checks.join_next() => self.requests.restart.decide(clock::now(), checked),
                 Some(()) = inputs.signals.hangup.recv() => self.read_file_again(),
                 is_second = inputs.signals.end.received(leaves) => match is_second {
                     true => {
@@ -168,7 +168,7 @@ impl Driver {
                 },
                 ended = &mut gossip_ended => {
                     let why = ended.err().map_or_else(|| "without a reason".into(), |e| format!("{e:#}"));
-                    return Err(Failure::failed(format_args!("gossip has ended: {why}")));
+                    return Err(failed!("gossip has ended: {why}"));
                 }
             }
             self.follow_up().await;
@@ -181,7 +181,7 @@ impl Driver {
     /// Returns the time for the agent's next input. The agent learns first until when the kernel serves, if that is news.
     fn now(&mut self) -> Time {
         if let Some(until) = self.kernel.netfilter.renewed() {
-            self.house.counts.renewed();
+            self.house.counts.counted.renewals += 1;
             self.agent.handle(clock::now(), Input::Renewed { until });
         }
         clock::now()

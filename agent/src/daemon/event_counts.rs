@@ -1,6 +1,5 @@
 //! Counts since the agent's program started, for metrics.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use onemac_checks::Outcome as Tried;
@@ -8,11 +7,11 @@ use onemac_core::node::{Change, Event};
 use onemac_core::time::Time;
 
 use crate::clock;
-use crate::messages::{Commits, Counters, Tries};
+use crate::messages::{Commits, Counters};
 
 /// The counts, and the kernel's change that is under way.
 pub struct EventCounts {
-    counted: Counters,
+    pub counted: Counters,
     asked: Option<(u64, Time)>,
 }
 
@@ -20,16 +19,6 @@ impl EventCounts {
     pub fn new() -> Self {
         let started_s = clock::unix_ns() / 1_000_000_000;
         EventCounts { counted: Counters { started_s, ..Counters::default() }, asked: None }
-    }
-
-    /// Returns the counts.
-    pub fn counted(&self) -> &Counters {
-        &self.counted
-    }
-
-    /// Counts a renewal of the lease.
-    pub fn renewed(&mut self) {
-        self.counted.renewals += 1;
     }
 
     /// Counts an event of the core.
@@ -63,8 +52,7 @@ impl EventCounts {
 
     /// Counts a result of a health check.
     pub fn tried(&mut self, outcome: &Tried) {
-        let checks: &mut BTreeMap<String, Tries> = &mut self.counted.checks;
-        let tries = checks.entry(outcome.service.clone()).or_default();
+        let tries = self.counted.checks.entry(outcome.service.clone()).or_default();
         *if outcome.result.is_ok() { &mut tries.passed } else { &mut tries.failed } += 1;
     }
 }

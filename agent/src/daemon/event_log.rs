@@ -20,6 +20,7 @@ const HELD: Duration = Duration::from_secs(3);
 const NAMED: Duration = Duration::from_secs(10);
 
 /// Events reported so far, to avoid repetitions.
+#[derive(Default)]
 pub struct EventLog {
     events: Events,
     started: bool,
@@ -48,17 +49,7 @@ struct Moves {
 
 impl EventLog {
     pub fn new(events: Events) -> Self {
-        EventLog {
-            events,
-            started: false,
-            refused: false,
-            named: None,
-            held: None,
-            hold: None,
-            alive: BTreeSet::new(),
-            ill: BTreeSet::new(),
-            moves: None,
-        }
+        EventLog { events, ..EventLog::default() }
     }
 
     /// Logs an event of the core.
@@ -312,13 +303,8 @@ pub fn describe(event: &Event) -> (Level, String) {
             (Warn, format!("a newer version of the protocol serves on {hosts}: this host rejoins the cluster"))
         }
         Event::Outvoted { hosts } => {
-            (
-                Warn,
-                format!(
-                    "more hosts ({}) serve by another definition: this host keeps its connections, and waits for them",
-                    hosts.join(", ")
-                ),
-            )
+            let hosts = hosts.join(", ");
+            (Warn, format!("more hosts ({hosts}) serve by another definition: this host keeps its connections, and waits for them"))
         }
     }
 }

@@ -13,7 +13,7 @@ use super::event_log::EventLog;
 use super::surroundings::Surroundings;
 use super::systemd::Systemd;
 use crate::kernel::Kernel;
-use crate::log::LossWatch;
+use crate::log::Losses;
 use crate::observers::Observers;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -25,7 +25,7 @@ pub struct Housekeeping {
     event_log: EventLog,
     surroundings: Surroundings,
     announcements: Announcements,
-    losses: LossWatch,
+    losses: Losses,
     due: Time,
 }
 
@@ -41,7 +41,7 @@ impl Housekeeping {
             event_log: EventLog::new(events.clone()),
             surroundings: Surroundings::new(now),
             announcements: Announcements::default(),
-            losses: LossWatch::default(),
+            losses: Losses::default(),
             due: now,
         }
     }
@@ -64,7 +64,8 @@ impl Housekeeping {
             return false;
         }
         self.due = now + INTERVAL;
-        self.losses.check(now, &context.log, &context.warnings);
+        self.losses = context.log.warn_of_losses(self.losses, &context.warnings);
+        context.warnings.expire(now);
         self.event_log.settle(now);
         self.surroundings.look(now, context, kernel);
         self.announcements.turn(now, serves, kernel);

@@ -11,14 +11,16 @@ use crate::warnings::Warnings;
 /// Present pages, above all the program itself, are read in at once. Later ones are locked when they are first used: threads'
 /// stacks would otherwise take two MiB each.
 pub fn lock(warnings: &Warnings) {
-    if let Err(why) = try_to_lock() {
-        warnings.raise(
-            "memory",
-            format!(
-                "the agent's memory is not locked ({why}): on a machine short of memory the lease may expire"
-            ),
-            "start the agent as root, or set LimitMEMLOCK=infinity in its unit (ulimit -l unlimited)",
+    let on_fault = MlockAllFlags::MCL_FUTURE | MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
+    let lock = |flags| mlockall(flags).map_err(|error| format!("mlockall: {error}"));
+    if let Err(why) = may_lock().and_then(|()| lock(MlockAllFlags::MCL_CURRENT)).and_then(|()| lock(on_fault))
+    {
+        let what = format!(
+            "the agent's memory is not locked ({why}): on a machine short of memory the lease may expire"
         );
+        let advice =
+            "start the agent as root, or set LimitMEMLOCK=infinity in its unit (ulimit -l unlimited)";
+        warnings.raise("memory", what, advice);
     }
 }
 
@@ -30,14 +32,6 @@ pub fn may_lock() -> Result<(), String> {
         return Err(format!("its limit is {} KiB", limit / 1024));
     }
     Ok(())
-}
-
-fn try_to_lock() -> Result<(), String> {
-    may_lock()?;
-    let on_fault = MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
-    mlockall(MlockAllFlags::MCL_CURRENT)
-        .and_then(|()| mlockall(MlockAllFlags::MCL_FUTURE | on_fault))
-        .map_err(|error| format!("mlockall: {error}"))
 }
 
 /// Whether this process has CAP_IPC_LOCK.

@@ -11,7 +11,6 @@ mod driver;
 mod event_counts;
 pub mod event_log;
 mod housekeeping;
-mod incarnation;
 mod leaving;
 pub mod memory;
 mod probes;
@@ -30,7 +29,7 @@ mod transports;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
@@ -75,7 +74,7 @@ use crate::secret::Secrets;
 use crate::setup;
 use crate::warnings::Warnings;
 
-/// Sockets, files and signals, opened before the agent makes anything in the kernel.
+/// Sockets, files and signals, and the state of the last agent: all that is there before the packet path.
 struct Endpoints {
     socket: Arc<GossipSocket>,
     incoming: mpsc::Receiver<Incoming>,
@@ -84,7 +83,9 @@ struct Endpoints {
     unread: bool,
     questions: mpsc::Receiver<server::Question>,
     signals: Signals,
-    recorder: Recorder,
+    files: RunFiles,
+    real_servers: RealServers,
+    checkpoint: Option<Box<Checkpoint>>,
 }
 
 /// Runs the agent until it is told to leave.
@@ -103,16 +104,16 @@ pub async fn run(
     let definition = killed.map_or(read, Ok)?;
     let host = setup::pick_host(&definition, host)?.clone();
     let secrets = Secrets::load(&setup::secret_path(file, &definition))?;
-    let recorder = open_recorder(record)?;
+    let open = |path: &Path| Recorder::open(path).map_err(cannot!("record to {}", path.display()));
+    let recorder = record.map_or(Ok(Recorder::off()), open)?;
     let _lock = Lock::take()?;
-    fs::create_dir_all(run_dir).map_err(|e| {
-        Failure::failed(format_args!("cannot make the run directory {}: {e}", run_dir.display()))
-    })?;
+    fs::create_dir_all(run_dir).map_err(cannot!("make the run directory {}", run_dir.display()))?;
     let _run_dir_lock = Lock::take_run_dir(run_dir)?;
     let events = Events::open(run_dir, &definition.cluster, &host.name);
     let warnings = Warnings::new(events.clone());
     memory::lock(&warnings);
-    let (key, file) = (*secrets.hash_key(), absolute(file));
+    // The path must hold when the program is restarted from another directory.
+    let (key, file) = (*secrets.hash_key(), std::path::absolute(file).unwrap_or_else(|_| file.into()));
     let named = Named::new(definition.clone(), &key);
     let definitions =
         Definitions::new(named, key, host.clone(), file.display().to_string(), run_files::kept(run_dir));
@@ -120,7 +121,7 @@ pub async fn run(
         definition,
         host,
         secrets,
-        run: incarnation::next(run_dir)?,
+        run: run_files::next_incarnation(run_dir)?,
         file,
         run_dir: run_dir.into(),
         program: std::env::current_exe().map_err(Failure::failed)?,
@@ -130,8 +131,7 @@ pub async fn run(
     let name = definitions.start().cluster.definition;
     let (socket, incoming) = open_socket(&context, &definitions).await?;
     let questions = server::open(&socket_path(run_dir), events)?;
-    let endpoints =
-        Endpoints { socket, incoming, definitions, unread, questions, signals: Signals::open()?, recorder };
+    let signals = Signals::open()?;
 
     let mut file = CheckpointFile::new(run_dir, &context.host.name, name, warnings.clone());
     let last = file.take_over();
@@ -144,45 +144,40 @@ pub async fn run(
         surveyed => surveyed?,
     };
     let saved = Saved::load(run_dir);
-    let wanted = Wanted {
-        forwards: saved.forwards(
-            &context.definition,
-            &Hosts::new(&context.definition, &context.host),
-            neighbours,
-        ),
-        ..setup::wanted(&context.definition, &context.host, &context.secrets)
-    };
+    let Context { definition, host, secrets, .. } = &context;
+    let forwards = saved.forwards(definition, &Hosts::new(definition, host), neighbours);
+    let wanted = Wanted { forwards, ..setup::wanted(definition, host, secrets) };
     // Before clients arrive; and if this fails, nothing has been changed.
-    let general = ipvs::General::from(&context.definition);
-    let virtual_services = ipvs::Wanted::new(saved.virtual_services(&context.definition), general).await?;
+    let virtual_services = ipvs::Wanted::new(saved.virtual_services(definition), definition.into()).await?;
     let table = ipvs::Table::start(run_dir, &warnings, &virtual_services)?;
     let real_servers = RealServers::new(run_dir.to_owned(), saved, wanted.forwards.clone(), table.clone());
-    let hosts: Vec<IpAddr> = context.definition.hosts.iter().map(|h| h.gossip.ip()).collect();
-    let kernel =
-        Kernel::bring_up(wanted, context.definition.xdp, run_dir, last.is_some(), &hosts, warnings).await;
-    let result = match kernel {
-        Ok((kernel, leftover, commits)) => {
-            let kernel = Arc::new(kernel);
-            let checkpoint = last.and_then(|last| last.core);
-            let served = serve(
-                context,
-                Arc::clone(&kernel),
-                leftover,
-                commits,
-                checkpoint,
-                (file, real_servers),
-                endpoints,
-            )
-            .await;
-            if let Ok(Ended::KernelServes) = served {
-                leave_kernel(run_dir);
+    let hosts: Vec<IpAddr> = definition.hosts.iter().map(|h| h.gossip.ip()).collect();
+    let result =
+        match Kernel::bring_up(wanted, definition.xdp, run_dir, last.is_some(), &hosts, warnings).await {
+            Ok((kernel, leftover, commits)) => {
+                let (kernel, checkpoint) = (Arc::new(kernel), last.and_then(|last| last.core));
+                let files = RunFiles { checkpoint: file, recorder };
+                let endpoints = Endpoints {
+                    socket,
+                    incoming,
+                    definitions,
+                    unread,
+                    questions,
+                    signals,
+                    files,
+                    real_servers,
+                    checkpoint,
+                };
+                let served = serve(context, Arc::clone(&kernel), leftover, commits, endpoints).await;
+                if let Ok(Ended::KernelServes) = served {
+                    leave_kernel(run_dir);
+                }
+                let failures = kernel.tear_down().await;
+                failures.iter().for_each(|failure| tracing::error!("{failure}"));
+                served.and(failures.into_iter().next().map_or(Ok(()), Err))
             }
-            let failures = kernel.tear_down().await;
-            failures.iter().for_each(|failure| tracing::error!("{failure}"));
-            served.and(failures.into_iter().next().map_or(Ok(()), Err))
-        }
-        Err(error) => Err(error),
-    };
+            Err(error) => Err(error),
+        };
     let result = result.and(table.end());
     let _ = fs::remove_file(socket_path(run_dir));
     run_files::remove(run_dir, false);
@@ -202,22 +197,25 @@ fn leave_kernel(run_dir: &Path) -> ! {
     std::process::exit(0)
 }
 
-/// Makes a path absolute, so that it still holds when the program is restarted from another directory.
-fn absolute(file: &Path) -> PathBuf {
-    std::path::absolute(file).unwrap_or_else(|_| file.into())
-}
-
 /// Runs the agent after everything was created.
 async fn serve(
     context: Context,
     kernel: Arc<Kernel>,
     leftover: Leftover,
     commits: mpsc::UnboundedReceiver<Committed>,
-    checkpoint: Option<Box<Checkpoint>>,
-    (file, real_servers): (CheckpointFile, RealServers),
     endpoints: Endpoints,
 ) -> Result<Ended> {
-    let Endpoints { socket, incoming, definitions, unread, questions, signals, mut recorder } = endpoints;
+    let Endpoints {
+        socket,
+        incoming,
+        definitions,
+        unread,
+        questions,
+        signals,
+        mut files,
+        real_servers,
+        checkpoint,
+    } = endpoints;
     let Context { definition, host, .. } = &context;
     let (gossip_in, gossip_queue) = mpsc::channel(256);
     let (bodies, spread_bodies) = mpsc::unbounded_channel();
@@ -229,16 +227,14 @@ async fn serve(
     };
     let seeds: Vec<SocketAddr> = definitions.peers().into_keys().collect();
     let anti_entropy = AntiEntropy::start(me, &seeds, Arc::clone(&socket), gossip_queue, bodies).await;
-    let anti_entropy =
-        anti_entropy.map_err(|e| Failure::failed(format_args!("cannot start gossip: {e:#}")))?;
+    let anti_entropy = anti_entropy.map_err(|e| failed!("cannot start gossip: {e:#}"))?;
     let known = kernel.path_state().await;
     let PathState { up, index, mac, .. } = known;
-    let beacon = Beacon::open(index).map_err(|e| {
-        Failure::failed(format_args!("cannot open the second path for reports on {}: {e}", host.interface))
-    })?;
+    let beacon =
+        Beacon::open(index).map_err(cannot!("open the second path for reports on {}", host.interface))?;
 
     conntrack::tell(&setup::follow(definition).services.into_iter().collect::<Vec<_>>());
-    conntrack::watch(context.warnings.clone());
+    conntrack::watch(context.warnings.clone())?;
 
     let start = Start {
         mac,
@@ -252,12 +248,12 @@ async fn serve(
     let frames = Frames::new(&definition.cluster, &context.secrets.frame_keys(), mac);
     let mut agent = Agent::new(clock::now(), header.node(), definitions, frames, random::bytes()?);
     // This cannot fail: the queue is empty.
-    let _ = recorder.note(Entry::Header(Box::new(header)));
-    agent.record(recorder.is_on());
+    let _ = files.recorder.note(Entry::Header(Box::new(header)));
+    agent.record(files.recorder.is_on());
     let continued = agent.state() != HostState::Joining;
     let mut probes = Probes::new(clock::now(), &context);
     if let Some(mac) = kernel.held_by {
-        probes.answered_by(clock::now(), mac);
+        probes.answers.held_by(clock::now(), mac);
         agent.handle(clock::now(), Input::Answered { by: Some(mac) });
     }
     agent.begin(clock::now(), leftover.lease_until, run_files::decided(&context.run_dir));
@@ -266,7 +262,7 @@ async fn serve(
     let (frame_watch, frames) =
         frame_watch::open(path.clone(), definition.timing.heartbeat, &context.warnings)?;
     let (reach, answers) = reach::open(path.clone(), &setup::timing(definition))?;
-    let alarm = Alarm::new().map_err(|e| Failure::failed(format_args!("cannot make a timer: {e}")))?;
+    let alarm = Alarm::new().map_err(cannot!("make a timer"))?;
     let inputs = Inputs {
         alarm,
         incoming,
@@ -279,24 +275,19 @@ async fn serve(
         questions,
         signals,
     };
+    let transports =
+        Transports::new(socket, anti_entropy, beacon, frame_watch, reach, context.warnings.clone());
     let mut driver = Driver {
         agent,
         kernel,
         path: known,
-        transports: Transports::new(
-            socket,
-            anti_entropy,
-            beacon,
-            frame_watch,
-            reach,
-            context.warnings.clone(),
-        ),
+        transports,
         probes,
         checks: Checks::default(),
         real_servers,
-        connections: Connections::new(),
-        files: RunFiles { checkpoint: file, recorder },
-        requests: Requests::new(),
+        connections: Connections::new()?,
+        files,
+        requests: Requests::default(),
         house: Housekeeping::new(clock::now(), &context),
         context,
     };
@@ -317,12 +308,6 @@ async fn serve(
     driver.drive(inputs).await
 }
 
-fn open_recorder(path: Option<&Path>) -> Result<Recorder> {
-    let Some(path) = path else { return Ok(Recorder::off()) };
-    Recorder::open(path)
-        .map_err(|e| Failure::failed(format_args!("cannot record to {}: {e}", path.display())))
-}
-
 async fn open_socket(
     context: &Context,
     definitions: &Definitions,
@@ -338,7 +323,7 @@ async fn open_socket(
             }
             _ => "see `gossip` of this host in the definition",
         };
-        Failure::failed(format_args!("cannot listen for gossip at {}: {e}; {advice}", me.gossip))
+        failed!("cannot listen for gossip at {}: {e}; {advice}", me.gossip)
     })?;
     let incoming = socket.listen();
     Ok((socket, incoming))

@@ -169,31 +169,37 @@ impl RealServers {
             }
             (None, [one]) => Some(*one),
             (None, []) => None,
-            (None, _) => {
-                let why =
-                    format!("several services have real servers: say which with --service ({})", names());
-                return Err(Failure::usage(why));
+            _ => {
+                return Err(usage!(
+                    "several services have real servers: say which with --service ({})",
+                    names()
+                ));
             }
         };
         let service = service.ok_or_else(|| Failure::usage("no service of this cluster has real servers"))?;
         if let (BackendCommand::Add(_), Some((ServerAddress::Ip(ip), _))) =
             (request.command, changes::parse(&request.server))
-            && context.definition.vips.contains(&ip)
         {
-            return Err(Failure::usage(format_args!(
-                "{ip} is a shared address: give the server's own, or `local` for the directors themselves"
-            )));
-        }
-        if let (BackendCommand::Add(_), Some((ServerAddress::Ip(ip), _))) =
-            (request.command, changes::parse(&request.server))
-            && context.definition.is_host(ip)
-            && let Some(why) = service.backends.as_ref().and_then(|backends| match backends.method {
-                Method::Direct => Some("which has to know that it is a server: write it into the definition"),
-                Method::Tunnel => Some("which takes nothing out of a tunnel: use another server, or `local`"),
-                Method::Nat => None,
-            })
-        {
-            return Err(Failure::usage(format_args!("{ip} is a host of this cluster, {why}")));
+            if context.definition.vips.contains(&ip) {
+                return Err(usage!(
+                    "{ip} is a shared address: give the server's own, or `local` for the directors themselves"
+                ));
+            }
+            let why = match service
+                .backends
+                .as_ref()
+                .filter(|_| context.definition.is_host(ip))
+                .map(|it| it.method)
+            {
+                Some(Method::Direct) => {
+                    Some("which has to know that it is a server: write it into the definition")
+                }
+                Some(Method::Tunnel) => {
+                    Some("which takes nothing out of a tunnel: use another server, or `local`")
+                }
+                Some(Method::Nat) | None => None,
+            };
+            why.map_or(Ok(()), |why| Err(usage!("{ip} is a host of this cluster, {why}")))?;
         }
         let told = self.of(&service.name);
         let me = &context.host.name;

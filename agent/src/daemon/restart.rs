@@ -13,7 +13,7 @@ use std::time::Duration;
 use nix::libc;
 use onemac_core::time::Time;
 use socket2::{Domain, Protocol, SockRef};
-use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
 use super::context::Context;
 use crate::control::server::Answer;
@@ -27,34 +27,23 @@ const SETTLE: Duration = Duration::from_secs(3);
 pub type Checked = (Result<()>, Answer);
 
 /// Restart that is under way, if any.
+#[derive(Default)]
 pub struct Restart {
     /// Time until which the restart waits for moves, and the channel to the operator.
     pub pending: Option<(Time, Answer)>,
     /// Whether the lease was renewed in this step.
     pub renewed: bool,
-    checks: mpsc::UnboundedSender<Checked>,
-    checked: mpsc::UnboundedReceiver<Checked>,
+    /// Checks of the program that are under way.
+    pub checks: JoinSet<Checked>,
 }
 
 impl Restart {
-    pub fn new() -> Self {
-        let (checks, checked) = mpsc::unbounded_channel();
-        Restart { pending: None, renewed: false, checks, checked }
-    }
-
-    /// Checks the program in a thread of its own; [`checked`](Self::checked) returns the result.
-    pub fn check(&self, context: &Context, answer: Answer) {
+    /// Checks the program in a thread of its own.
+    pub fn check(&mut self, context: &Context, answer: Answer) {
         let (program, file, gossip) =
             (context.program.clone(), context.file.clone(), context.host.gossip.ip());
-        let checks = self.checks.clone();
-        tokio::task::spawn_blocking(move || {
-            let result = ensure_has(gossip).and_then(|()| try_out(&program, &file));
-            drop(checks.send((result, answer)));
-        });
-    }
-
-    pub async fn checked(&mut self) -> Option<Checked> {
-        self.checked.recv().await
+        self.checks
+            .spawn_blocking(move || (ensure_has(gossip).and_then(|()| try_out(&program, &file)), answer));
     }
 
     /// Schedules the restart for the end of all moves if the check succeeded, or refuses it.
@@ -121,9 +110,9 @@ pub fn close_inherited() {
 /// would end.
 pub fn ensure_has(gossip: IpAddr) -> Result<()> {
     match UdpSocket::bind((gossip, 0)) {
-        Err(error) if error.kind() == ErrorKind::AddrNotAvailable => Err(Failure::failed(format_args!(
-            "this machine no longer has the address {gossip}, at which the other hosts reach it"
-        ))),
+        Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
+            Err(failed!("this machine no longer has the address {gossip}, at which the other hosts reach it"))
+        }
         _ => Ok(()),
     }
 }
@@ -134,32 +123,32 @@ fn try_out(program: &Path, file: &Path) -> Result<()> {
     let name = program.display();
     let run = |arguments: &[&OsStr]| {
         let output = Command::new(program).args(arguments).output();
-        output.map_err(|error| Failure::failed(format_args!("cannot run {name}: {error}")))
+        output.map_err(cannot!("run {name}"))
     };
     let output = run(&["--version".as_ref()])?;
     let version = String::from_utf8_lossy(&output.stdout);
     if version.trim().is_empty() {
-        return Err(Failure::failed(format_args!(
+        return Err(failed!(
             "{name} does not run ({}): is it a whole program? Install it again, then repeat this",
             output.status
-        )));
+        ));
     }
     if !speaks_ours(&version) {
-        return Err(Failure::failed(format_args!(
+        return Err(failed!(
             "{name} is {}, and this agent speaks protocol {VERSION}: run `systemctl restart \
              onemac`: it hands the clients over first, and the new program serves when all hosts have been changed",
             version.trim(),
-        )));
+        ));
     }
     let output = run(&["check".as_ref(), file.as_os_str()])?;
     match output.status.success() {
         true => Ok(()),
         // The same exit code as from `reload`.
-        false => Err(Failure::usage(format_args!(
+        false => Err(usage!(
             "{name} does not accept the definition {}: {}",
             file.display(),
             String::from_utf8_lossy(&output.stderr).trim()
-        ))),
+        )),
     }
 }
 

@@ -15,7 +15,7 @@ use super::context::Context;
 use crate::failure::Result;
 use crate::record::{Entry, Recorder};
 use crate::remembered::Remembered;
-use crate::setup;
+use crate::{clock, files, setup};
 
 /// The definition in force, in the form that `onemac check` reads.
 const IN_FORCE: &str = "definition.json";
@@ -56,6 +56,15 @@ pub fn kept(run_dir: &Path) -> Kept {
     }
 }
 
+/// Chooses the next incarnation and stores it: the wall clock in milliseconds, or the last number plus one where the clock went
+/// back. If the clock is wrong after a boot, the peers correct the number.
+pub fn next_incarnation(run_dir: &Path) -> Result<u64> {
+    let file = run_dir.join("incarnation");
+    let last: u64 = files::read(&file).unwrap_or(0);
+    let next = (clock::unix_ns() / 1_000_000).max(last.saturating_add(1));
+    files::write(&file, &next).map(|()| next).map_err(cannot!("write {}", file.display()))
+}
+
 /// Returns the operator's decisions since the last boot.
 pub fn decided(run_dir: &Path) -> Decided {
     load(run_dir, DECIDED)
@@ -93,14 +102,10 @@ pub fn keep(agent: &Agent, context: &Context) {
 
 /// Stores the operator's decisions, if they have changed.
 pub fn keep_decided(agent: &Agent, context: &Context) {
-    match store(&context.run_dir, DECIDED, agent.decided()) {
-        Ok(()) => drop(context.warnings.clear(WARNING)),
-        Err(error) => context.warnings.raise(
-            WARNING,
-            format!("what the operator has decided for this host will not outlast the agent: {error}"),
-            "make room in the run directory, then repeat the command",
-        ),
-    }
+    let failed = store(&context.run_dir, DECIDED, agent.decided()).err();
+    let what = failed
+        .map(|e| format!("what the operator has decided for this host will not outlast the agent: {e}"));
+    context.warnings.set(WARNING, what, "make room in the run directory, then repeat the command");
 }
 
 /// Removes the files that describe the kernel's state, when it has none any more: the next agent starts with its file. `all`: the
@@ -128,4 +133,17 @@ fn store<T: Default + PartialEq + Serialize + DeserializeOwned>(
     }
     kept.value = value;
     kept.save()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_incarnation_grows_even_if_the_clock_does_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let future = u64::MAX / 2;
+        std::fs::write(dir.join("incarnation"), future.to_string()).unwrap();
+        assert_eq!(super::next_incarnation(dir).unwrap(), future + 1);
+        assert_eq!(super::next_incarnation(dir).unwrap(), future + 2);
+    }
 }

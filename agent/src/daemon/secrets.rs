@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use onemac_core::node::{HostStatus, Status};
 
 use super::context::Context;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::gossip::auth::PeerSecrets;
 use crate::messages::Problem;
 use crate::secret::{SecretId, Secrets};
@@ -29,21 +29,21 @@ pub fn reread(context: &Context, status: &Status, speaks: &HashMap<String, PeerS
     let secrets = Secrets::load(&path)?;
     let shown = path.display();
     if secrets.hash_key() != context.secrets.hash_key() {
-        return Err(Failure::usage(format_args!(
+        return Err(usage!(
             "the secret {shown} has another seed than the secret in use and would divide the clients differently; \
              nothing was changed. Change a secret with `onemac keygen --add` on the file in use, which keeps the seed"
-        )));
+        ));
     }
     let living = living(status, &context.host.name, speaks);
     let unheard = cut_off(&context.secrets.ids(), &secrets.ids(), &living);
     if secrets != context.secrets && !unheard.is_empty() {
-        return Err(Failure::usage(format_args!(
+        return Err(usage!(
             "the secret {shown} would cut off {0}: the file does not hold the secret by which this host hears {0}; \
              nothing was changed. Add the new secret with `onemac keygen --add`, and drop the old one when `onemac \
              status` says that every living host speaks the new one. If no file has both any more, or somebody else may know \
              the old secret: stop the agent, start it with the new file, host by host",
             unheard.join(", ")
-        )));
+        ));
     }
     Ok(secrets)
 }

@@ -6,7 +6,7 @@ use onemac_core::time::Time;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::clock;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 
 /// Time within which two signals to end count as one: a supervisor and a process group often send the same signal twice.
 const SAME_SIGNAL: Duration = Duration::from_millis(500);
@@ -30,8 +30,7 @@ pub struct End {
 impl Signals {
     /// Catches the signals from now on.
     pub fn open() -> Result<Self> {
-        let open =
-            |kind| signal(kind).map_err(|e| Failure::failed(format_args!("cannot watch for signals: {e}")));
+        let open = |kind| signal(kind).map_err(cannot!("watch for signals"));
         let end = End {
             terminate: open(SignalKind::terminate())?,
             interrupt: open(SignalKind::interrupt())?,

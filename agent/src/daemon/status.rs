@@ -68,9 +68,9 @@ fn claimants(claims: &BTreeMap<&str, Claims>, service: &str, slice: u32) -> Vec<
 impl Snapshot<'_> {
     /// Returns the counts of the driver and of other parts.
     fn counters(&self) -> Counters {
-        let deliveries = self.house.observers.deliveries();
+        let deliveries = &self.house.observers.deliveries;
         // The checks of services that a reload has removed are left out.
-        let mut checks = self.house.counts.counted().checks.clone();
+        let mut checks = self.house.counts.counted.checks.clone();
         checks.retain(|service, _| self.context.definition.service(service).is_some());
         Counters {
             checks,
@@ -79,7 +79,7 @@ impl Snapshot<'_> {
             events_delivered: deliveries.delivered,
             events_undelivered: deliveries.undelivered,
             log_lines_lost: self.context.log.losses().lines,
-            ..self.house.counts.counted().clone()
+            ..self.house.counts.counted.clone()
         }
     }
 
@@ -102,6 +102,8 @@ impl Snapshot<'_> {
         notes.extend(protocol::note(&protocol));
         let of_definition = context.definition.notes().into_iter();
         notes.extend(of_definition.map(|note| Warning::new(note.what, note.advice)));
+        let leaving = node.definitions.kept().leaving.values();
+        let staged = |(id, waits)| Staged { definition: short(id), waits_for: Vec::from_iter(waits) };
         Status {
             cluster: context.definition.cluster.clone(),
             host: context.host.name.clone(),
@@ -113,14 +115,7 @@ impl Snapshot<'_> {
             warnings,
             notes,
             hosts: core.hosts.iter().map(|h| self.host(h, speaks.get(&h.name))).collect(),
-            leaving: node
-                .definitions
-                .kept()
-                .leaving
-                .values()
-                .filter(|host| node.hears(host))
-                .cloned()
-                .collect(),
+            leaving: leaving.filter(|host| node.hears(host)).cloned().collect(),
             services: core.services.iter().map(|s| self.service(s, &core)).collect(),
             sees: self.probes.sees(now, &core, &context.host.name),
             conntrack: conntrack::table(),
@@ -129,10 +124,7 @@ impl Snapshot<'_> {
             incarnation: node.incarnation(),
             run: context.run,
             definition: short(node.definition()),
-            staged: self
-                .agent
-                .staged()
-                .map(|(id, waits)| Staged { definition: short(id), waits_for: waits.into_iter().collect() }),
+            staged: node.staged().map(staged),
             moving: self.moving(),
             slices: context.definition.slices,
             device: self.path.name.clone(),

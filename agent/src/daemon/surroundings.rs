@@ -40,15 +40,13 @@ impl Surroundings {
 
     /// Starts a check if one is due; checks the gossip address each time. Never waits.
     pub fn look(&mut self, now: Time, context: &Context, kernel: &Arc<Kernel>) {
-        match ensure_has(context.host.gossip.ip()) {
-            Ok(()) => drop(context.warnings.clear(GOSSIP)),
-            Err(why) => context.warnings.raise(
-                GOSSIP,
-                why.to_string(),
-                "put it back, and see that it stays (a static address, a reservation of the DHCP server); until then do not restart this \
-                 agent: it could not listen there",
-            ),
-        }
+        let advice = "put it back, and see that it stays (a static address, a reservation of the DHCP server); until then do not \
+                      restart this agent: it could not listen there";
+        context.warnings.set(
+            GOSSIP,
+            ensure_has(context.host.gossip.ip()).err().map(|why| why.to_string()),
+            advice,
+        );
         if kernel.netfilter.others_have_changed() {
             self.due = self.due.min(self.last + PAUSE);
         }
@@ -60,35 +58,27 @@ impl Surroundings {
             (context.definition.clone(), context.host.clone(), context.file.clone());
         let (warnings, looks, kernel) =
             (context.warnings.clone(), Arc::clone(&self.looks), Arc::clone(kernel));
-        kernel.links().runtime.clone().spawn(async move {
+        kernel.links.runtime.clone().spawn(async move {
             match kernel.other_device().await {
-                Ok(None) => drop(warnings.clear(TAKEN)),
-                Ok(Some(what)) => {
-                    warnings.raise(TAKEN, what, "it takes clients from the cluster: remove the address there")
+                Ok(what) => {
+                    warnings.set(TAKEN, what, "it takes clients from the cluster: remove the address there")
                 }
                 // The device may be down, which has a warning of its own.
                 Err(error) => tracing::debug!("{error}"),
             }
             let service = kernel.service_device().await;
             match device_modes::present_faults(&service.name).into_iter().next() {
-                None => drop(warnings.clear(DEVICE_MODES)),
+                None => warnings.clear(DEVICE_MODES),
                 Some(Warning { what, advice, .. }) => warnings.raise(DEVICE_MODES, what, advice),
             }
             let site = Site { file: &file, definition: &definition, host: &host, agent: None };
-            let drops = doctor::lost_to_rules(&site, &service, kernel.links()).await;
+            let drops = doctor::lost_to_rules(&site, &service, &kernel.links).await;
             match drops.split_first() {
-                None => drop(warnings.clear(FIREWALL)),
+                None => warnings.clear(FIREWALL),
                 Some((first, others)) => {
-                    let more = if others.is_empty() {
-                        String::new()
-                    } else {
-                        format!(" (and {} more)", others.len())
-                    };
-                    warnings.raise(
-                        FIREWALL,
-                        format!("{}{more}", first.what),
-                        format!("{}; see `onemac doctor`", first.advice),
-                    );
+                    let more = (!others.is_empty()).then(|| format!(" (and {} more)", others.len()));
+                    let what = first.what.clone() + &more.unwrap_or_default();
+                    warnings.raise(FIREWALL, what, format!("{}; see `onemac doctor`", first.advice));
                 }
             }
             looks.store(false, Ordering::Release);

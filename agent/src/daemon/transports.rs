@@ -1,11 +1,9 @@
 //! The transports of this host's messages: the gossip socket, chitchat, and frames on the service wire.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use nix::ifaddrs::getifaddrs;
 use nix::libc;
 use onemac_core::node::Input;
 use onemac_core::time::Time;
@@ -48,11 +46,7 @@ pub struct Transports {
     pub reach: Reach,
     warnings: Warnings,
     beacon_due: Time,
-    /// Time of the last failure to send a report on the service wire.
-    sending_failed: Option<Time>,
-    refusals: Refusals,
-    /// Time of the last frames of another cluster with our secret.
-    copied: Option<Time>,
+    pub refusals: Refusals,
 }
 
 impl Transports {
@@ -64,18 +58,17 @@ impl Transports {
         reach: Reach,
         warnings: Warnings,
     ) -> Self {
+        let (unspread, beacon_due, refusals) = Default::default();
         Transports {
             socket,
             anti_entropy,
-            unspread: None,
+            unspread,
             beacon,
             frame_watch,
             reach,
             warnings,
-            beacon_due: Time::default(),
-            sending_failed: None,
-            refusals: Refusals::default(),
-            copied: None,
+            beacon_due,
+            refusals,
         }
     }
 
@@ -110,7 +103,7 @@ impl Transports {
     /// Sends a report by datagrams and frames. Returns whether one of them has left.
     pub fn send_report(&mut self, now: Time, outgoing: Outgoing, frames: &Frames, device: &str) -> bool {
         let Outgoing { messages, broadcast, unicast_to, anti_entropy } = outgoing;
-        let mut left = broadcast && self.send_on_service_wire(now, &messages, frames, device);
+        let mut left = broadcast && self.send_on_service_wire(&messages, frames, device);
         for host in &unicast_to {
             for message in &messages {
                 left |= self.socket.send_to_hosts(Some(host), Kind::Report, message);
@@ -135,37 +128,17 @@ impl Transports {
     }
 
     /// Sends frames on the service wire; returns whether all left.
-    fn send_on_service_wire(
-        &mut self,
-        now: Time,
-        messages: &[Vec<u8>],
-        frames: &Frames,
-        device: &str,
-    ) -> bool {
+    fn send_on_service_wire(&self, messages: &[Vec<u8>], frames: &Frames, device: &str) -> bool {
         let sent = messages.iter().try_for_each(|message| self.beacon.send(&frames.sign(message)));
-        match &sent {
-            Ok(()) => {
-                if self.sending_failed.is_some_and(|at| now.since(at) > FAILURE_STANDS) {
-                    self.sending_failed = None;
-                    self.warnings.clear(SENDING_WARNING);
-                }
-            }
-            // The device's queue is full for a moment; or the device is down or gone, which the kernel's side reports.
-            Err(error)
-                if matches!(
-                    error.raw_os_error(),
-                    Some(libc::ENOBUFS | libc::EAGAIN | libc::ENETDOWN | libc::ENXIO)
-                ) => {}
-            Err(error) => {
-                self.sending_failed = Some(now);
-                self.warnings.raise(
-                    SENDING_WARNING,
-                    format!("cannot send reports on the service wire, by {device}: {error}"),
-                    "gossip is the only path for this host's reports; see `ip link`, the MTU must be 1280 or more",
-                );
-            }
+        let Err(error) = sent else { return true };
+        // The device's queue is full for a moment; or the device is down or gone, which the kernel's side reports.
+        if !matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::EAGAIN | libc::ENETDOWN | libc::ENXIO))
+        {
+            let what = format!("cannot send reports on the service wire, by {device}: {error}");
+            let advice = "gossip is the only path for this host's reports; see `ip link`, the MTU must be 1280 or more";
+            self.warnings.raise_for(SENDING_WARNING, FAILURE_STANDS, what, advice);
         }
-        sent.is_ok()
+        false
     }
 
     /// Follows the service device: opens the second path anew if the device has changed.
@@ -175,36 +148,18 @@ impl Transports {
             return;
         }
         self.beacon_due = now + REOPEN;
-        match Beacon::open(*index) {
-            Ok(beacon) => {
-                self.beacon = beacon;
-                self.warnings.clear(BEACON_WARNING);
-            }
-            Err(error) => self.warnings.raise(
-                BEACON_WARNING,
-                format!("cannot open the second path for reports on {name}: {error}"),
-                "gossip is the only path for reports; the agent tries again every second",
-            ),
-        }
-    }
-
-    /// Returns how many datagrams of late failed authentication, were replayed, came from unknown addresses, or could not be
-    /// read.
-    pub fn refused(&self) -> [u64; 4] {
-        self.refusals.of_late()
+        let failed = Beacon::open(*index).map(|beacon| self.beacon = beacon).err();
+        let what = failed.map(|error| format!("cannot open the second path for reports on {name}: {error}"));
+        let advice = "gossip is the only path for reports; the agent tries again every second";
+        self.warnings.set(BEACON_WARNING, what, advice);
     }
 
     /// Updates the counts of refused datagrams. Call it about once a second.
     pub fn count_refused(&mut self, now: Time, frames: &mut Frames) {
         if frames.is_copied() {
-            self.copied = Some(now);
-            self.warnings.raise(
-                COPIED,
-                "another cluster on the service wire has this cluster's secret; this host ignores it",
-                "give that cluster a secret of its own: `onemac keygen`",
-            );
-        } else if self.copied.take_if(|at| now.since(*at) >= REFUSAL_STANDS).is_some() {
-            self.warnings.clear(COPIED);
+            let what = "another cluster on the service wire has this cluster's secret; this host ignores it";
+            let advice = "give that cluster a secret of its own: `onemac keygen`";
+            self.warnings.raise_for(COPIED, REFUSAL_STANDS, what, advice);
         }
         let c = &self.socket.counts;
         let all = [&c.forged, &c.replayed, &c.unknown, &c.unreadable].map(|n| n.load(Ordering::Relaxed));
@@ -220,7 +175,7 @@ const REFUSAL_STANDS: Duration = Duration::from_secs(60);
 
 /// Refused datagrams by kind: all so far, and all until the last quiet minute.
 #[derive(Debug, Default)]
-struct Refusals {
+pub struct Refusals {
     all: [u64; 4],
     before: [u64; 4],
     last: Time,
@@ -235,21 +190,10 @@ impl Refusals {
         }
     }
 
-    fn of_late(&self) -> [u64; 4] {
+    /// Returns how many datagrams of late failed authentication, were replayed, came from unknown addresses, or were unreadable.
+    pub fn of_late(&self) -> [u64; 4] {
         std::array::from_fn(|kind| self.all[kind] - self.before[kind])
     }
-}
-
-/// Whether a device has this address, so that gossip has no network of its own; false if the addresses cannot be listed.
-pub fn is_on(address: IpAddr, device: &str) -> bool {
-    let Ok(mut all) = getifaddrs() else { return false };
-    all.any(|it| {
-        let has = it.address.is_some_and(|has| match address {
-            IpAddr::V4(address) => has.as_sockaddr_in().is_some_and(|has| has.ip() == address),
-            IpAddr::V6(address) => has.as_sockaddr_in6().is_some_and(|has| has.ip() == address),
-        });
-        has && it.interface_name == device
-    })
 }
 
 #[cfg(test)]

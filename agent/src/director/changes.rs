@@ -8,7 +8,7 @@ use onemac_definition::{ServerAddress, Service};
 use serde::{Deserialize, Serialize};
 
 use super::pool::{self, Key, Server};
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 
 /// Maximum number of changes that are kept, so that they fit into a datagram: the definition is the place for many.
 const MAX: usize = 256;
@@ -170,9 +170,9 @@ impl Changes {
             self.make_room();
         }
         if self.0.len() >= MAX && !self.0.contains_key(&key) {
-            return Err(Failure::failed(format_args!(
+            return Err(failed!(
                 "{MAX} servers were changed at run time: write the changes into the definition and reload it"
-            )));
+            ));
         }
         let version = self.next_version();
         self.0.insert(key, Entry { version, by: me.into(), to, over });

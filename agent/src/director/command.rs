@@ -22,17 +22,13 @@ impl Changes {
     ) -> Result<String> {
         let name = &service.name;
         let Some(backends) = &service.backends else {
-            return Err(Failure::usage(format_args!(
-                "{name} has no real servers: it is served by the cluster's hosts themselves"
-            )));
+            return Err(usage!("{name} has no real servers: it is served by the cluster's hosts themselves"));
         };
         if command == BackendCommand::Reset {
             return Ok(self.reset(me, service));
         }
         let (address, port) = parse(server).ok_or_else(|| {
-            Failure::usage(format_args!(
-                "`{server}` is no server: write an address, an address with a port, or `local`"
-            ))
+            usage!("`{server}` is no server: write an address, an address with a port, or `local`")
         })?;
         let mut servers = self.servers(service);
         let usual = service.ports.first().map(|range| range.first);
@@ -49,16 +45,13 @@ impl Changes {
         let missing = || {
             let names: Vec<String> =
                 servers.iter().filter(|s| !s.removed).map(|s| pool::print(s.address, s.port)).collect();
-            Failure::usage(format_args!(
-                "{name} has no server {server}; its servers are {}",
-                names.join(", ")
-            ))
+            usage!("{name} has no server {server}; its servers are {}", names.join(", "))
         };
         let (to, said) = match command {
             BackendCommand::Add(_) if known.is_some() => {
-                return Err(Failure::usage(format_args!(
+                return Err(usage!(
                     "{name} has the server {server} already: `onemac backend weight` changes it"
-                )));
+                ));
             }
             BackendCommand::Add(weight) => {
                 may_be_added(backends, address, port).map_err(Failure::usage)?;
@@ -100,9 +93,9 @@ fn may_go(service: &str, backends: &Backends, servers: &[Server], gone: &Server)
     let of = |version| move |s: &&Server| pool::serves(backends.method, s.address, version);
     let served = || IpVersion::BOTH.into_iter().filter(|version| of(*version)(&gone));
     if !served().any(|version| others().any(|s| of(version)(&s))) {
-        return Err(Failure::failed(format_args!(
+        return Err(failed!(
             "{server} is the last server of {service} that takes clients: add or weigh another one first"
-        )));
+        ));
     }
     if !gone.healthy || gone.weight == 0 {
         return Ok(());
@@ -111,11 +104,11 @@ fn may_go(service: &str, backends: &Backends, servers: &[Server], gone: &Server)
         let ill: Vec<String> =
             others().filter(of(version)).filter(|s| !s.healthy).map(Server::text).collect();
         if !ill.is_empty() && ill.len() == others().filter(of(version)).count() {
-            return Err(Failure::failed(format_args!(
+            return Err(failed!(
                 "{server} is the last server of {service} that is healthy, for the check of {} fails: repair that first, or \
                  add another server",
                 ill.join(", ")
-            )));
+            ));
         }
     }
     // With fewer, the sorry server takes the clients of those that are left too.
@@ -129,10 +122,10 @@ fn may_go(service: &str, backends: &Backends, servers: &[Server], gone: &Server)
                 (format!("{{ weight: {weight} }}"), format!("a weight of {sum} would be left"))
             }
         };
-        return Err(Failure::failed(format_args!(
+        return Err(failed!(
             "without {server} {service} has fewer healthy servers than its `quorum: {quorum}`, and all new clients would go to \
              the sorry server ({left}): repair or add another server first, or lower the quorum"
-        )));
+        ));
     }
     Ok(())
 }

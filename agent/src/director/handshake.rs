@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use nix::libc;
@@ -19,6 +19,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::pool::Key;
 use super::segment::{self, ETHERNET, Segment, is_ipv4};
+use crate::kernel::addresses::socket_for;
 use crate::kernel::packet::PacketSocket;
 use crate::random;
 
@@ -98,7 +99,7 @@ impl Question {
             return Ok(client);
         }
         // The kernel tells the address from which it would speak to the server.
-        let speaker = UdpSocket::bind(if self.server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+        let speaker = socket_for(self.server)?;
         speaker.connect((self.server, 9))?;
         Ok(speaker.local_addr()?.ip())
     }
@@ -116,7 +117,7 @@ impl Wire {
         match question.way {
             Way::Frame { to, is_director } => {
                 let from = self.mac.map(|own| if is_director { directing_mac(own) } else { own });
-                let frame = from.and_then(|from| segment::frame(from, to, &packet));
+                let frame = from.map(|from| segment::frame(from, to, &packet));
                 self.socket.send(&frame.ok_or(io::ErrorKind::InvalidInput)?)
             }
             Way::Wrapped(tunnel) => wrapped(&packet, question.server, tunnel),
@@ -148,11 +149,10 @@ fn wrapped(packet: &[u8], server: IpAddr, tunnel: Tunnel) -> io::Result<()> {
     match tunnel {
         Tunnel::Ipip => raw(packet, server, inner),
         Tunnel::Gre => {
-            let [high, low] = if is_ipv4(packet) { [0x08, 0x00] } else { [0x86, 0xdd] };
-            raw(&[&[0, 0, high, low], packet].concat(), server, libc::IPPROTO_GRE)
+            raw(&[&[0, 0], &segment::ethertype(packet), packet].concat(), server, libc::IPPROTO_GRE)
         }
         Tunnel::Gue { port } => {
-            let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+            let socket = socket_for(server)?;
             socket.send_to(&[&[0, inner as u8, 0, 0], packet].concat(), (server, port)).map(drop)
         }
     }

@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use onemac_definition::{ConnectionSync, Definition, IpvsTimeouts};
 use onemac_ipvs::table::{self, Destination, Method, Usage};
 use onemac_ipvs::{Change, Foreign, Ipvs, difference};
 use onemac_rules::sysctl::{Sysctl, forwarding};
+use parking_lot::Mutex;
 
 use super::neighbours;
 use super::synchronisation::Synchronisation;
@@ -59,7 +60,7 @@ impl Table {
     /// Makes the table as wanted now. To be called again and again: servers that are not wanted any more go when their
     /// connections have ended.
     pub fn follow(&self, wanted: &Wanted) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let followed = match &mut *state {
             State::Ended => return,
             State::Off if wanted.services.is_empty() => return,
@@ -70,14 +71,9 @@ impl Table {
                 changes.iter().for_each(|change| tracing::info!("IPVS: {change}"));
             }),
         };
-        match followed {
-            Ok(()) => drop(self.warnings.clear("ipvs")),
-            Err(error) => self.warnings.raise(
-                "ipvs",
-                format!("real servers are not reached as they should be: {error}"),
-                "the agent goes on trying; `ipvsadm -Ln` shows the table",
-            ),
-        }
+        let what =
+            followed.err().map(|error| format!("real servers are not reached as they should be: {error}"));
+        self.warnings.set("ipvs", what, "the agent goes on trying; `ipvsadm -Ln` shows the table");
         if let State::On(engine) = &mut *state {
             self.synchronise(engine, wanted);
             self.time_out(engine, wanted);
@@ -87,43 +83,36 @@ impl Table {
     /// Sets the timeouts of idle connections. Services do not depend on them, so errors are only reported.
     fn time_out(&self, engine: &mut Engine, wanted: &Wanted) {
         let Engine { ipvs, made, shared } = engine;
-        match made.timeouts.follow(ipvs, wanted.general.timeouts.as_ref(), *shared) {
-            Ok(done) => {
-                done.iter().for_each(|what| tracing::info!("IPVS: {what}"));
-                self.warnings.clear("ipvs-timeouts");
-            }
-            Err(error) => self.warnings.raise(
-                "ipvs-timeouts",
-                format!("idle connections are not forgotten when `ipvs_timeouts` says: {error}"),
-                "remove those virtual services, or leave `ipvs_timeouts` out",
-            ),
-        }
+        let done = made.timeouts.follow(ipvs, wanted.general.timeouts.as_ref(), *shared);
+        done.iter().flatten().for_each(|what| tracing::info!("IPVS: {what}"));
+        let what =
+            done.err().map(|e| format!("idle connections are not forgotten when `ipvs_timeouts` says: {e}"));
+        self.warnings.set(
+            "ipvs-timeouts",
+            what,
+            "remove those virtual services, or leave `ipvs_timeouts` out",
+        );
     }
 
     /// Synchronises connections with other directors. Services do not depend on it, so errors are reported, and it is
     /// tried again.
     fn synchronise(&self, engine: &mut Engine, wanted: &Wanted) {
-        match engine.made.synchronisation.follow(&mut engine.ipvs, wanted.general.sync.as_ref()) {
-            Ok(done) => {
-                done.iter().for_each(|what| tracing::info!("IPVS: {what}"));
-                if let Some(ConnectionSync { interface, .. }) =
-                    wanted.general.sync.as_ref().filter(|_| !done.is_empty())
-                {
-                    tracing::warn!(
-                        "connections are told to other directors on {interface} without authentication: whoever can send \
-                         there can lead clients astray"
-                    );
-                }
-                self.warnings.clear("ipvs-sync");
-            }
-            Err(error) => self.warnings.raise(
-                "ipvs-sync",
-                format!(
-                    "other directors are not told of connections, which break if this host dies: {error}"
-                ),
-                "see `sync` in the definition; the agent goes on trying",
-            ),
+        let sync = wanted.general.sync.as_ref();
+        let done = engine.made.synchronisation.follow(&mut engine.ipvs, sync);
+        done.iter().flatten().for_each(|what| tracing::info!("IPVS: {what}"));
+        if let (Ok([_, ..]), Some(ConnectionSync { interface, .. })) = (done.as_deref(), sync) {
+            tracing::warn!(
+                "connections are told to other directors on {interface} without authentication: whoever can send there can lead \
+                 clients astray"
+            );
         }
+        let untold =
+            |e| format!("other directors are not told of connections, which break if this host dies: {e}");
+        self.warnings.set(
+            "ipvs-sync",
+            done.err().map(untold),
+            "see `sync` in the definition; the agent goes on trying",
+        );
     }
 
     /// Connections that find no room in the maps of nftables go by the hash.
@@ -134,16 +123,16 @@ impl Table {
                 KEY,
                 "this host remembers nearly as many connections to real servers as it has room for: those beyond that break when \
                  servers or weights change",
-                "add a director, or give this machine more made: the room grows with it when the agent starts after a boot",
+                "add a director, or give this machine more memory: the room grows with it when the agent starts after a boot",
             ),
-            0..CALM_PERCENT => drop(self.warnings.clear(KEY)),
+            0..CALM_PERCENT => self.warnings.clear(KEY),
             _ => {}
         }
     }
 
     /// Number of established connections of each real server of these services, and the traffic to it and back.
     pub fn connections(&self, of: &[VirtualService]) -> Result<Vec<Carried>> {
-        let State::On(engine) = &mut *self.state() else { return Ok(Vec::new()) };
+        let State::On(engine) = &mut *self.state.lock() else { return Ok(Vec::new()) };
         let table = engine.ipvs.table().map_err(Failure::failed)?;
         let mut all = Vec::new();
         for wanted in of {
@@ -164,16 +153,12 @@ impl Table {
 
     /// Removes everything that agents have made, for good.
     pub fn end(&self) -> Result<()> {
-        match std::mem::replace(&mut *self.state(), State::Ended) {
+        match std::mem::replace(&mut *self.state.lock(), State::Ended) {
             State::On(mut engine) => engine.remove().map(drop),
             // An earlier agent may have left something.
             State::Off => clean(&self.run_dir).map(drop),
             State::Ended => Ok(()),
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -364,16 +349,13 @@ fn hidden(others: impl Iterator<Item = table::Key>, wanted: &[VirtualService]) -
 }
 
 fn refused(Foreign(keys): &Foreign) -> Failure {
-    let lines: Vec<String> = keys
-        .iter()
-        .map(|key| {
-            format!(
-                "the kernel's IPVS has the virtual service {key} already, and onemac did not make it: remove it with \
-                 `ipvsadm -D {key}`, and stop what makes it (keepalived, ldirectord, ipvsadm.service)"
-            )
-        })
-        .collect();
-    Failure::failed(lines.join("\n"))
+    let line = |key| {
+        format!(
+            "the kernel's IPVS has the virtual service {key} already, and onemac did not make it: remove it with \
+             `ipvsadm -D {key}`, and stop what makes it (keepalived, ldirectord, ipvsadm.service)"
+        )
+    };
+    Failure::failed(keys.iter().map(line).collect::<Vec<_>>().join("\n"))
 }
 
 /// Time after which other directors are told again of a connection that goes on, in seconds.
@@ -394,38 +376,20 @@ fn settings(Wanted { services, devices, general }: &Wanted, stranded: bool) -> V
         optional: false,
         reason,
     };
-    let mut table = vec![
-        setting(
-            "expire_quiescent_template",
-            stranded.into(),
-            "persistent clients leave a server without weight only while an unhealthy or removed one has some",
-        ),
-        setting(
-            "expire_nodest_conn",
-            1,
-            "a connection whose server has been removed ends, instead of being kept in silence",
-        ),
-    ];
+    let persistent =
+        "persistent clients leave a server without weight only while an unhealthy or removed one has some";
+    let removed = "a connection whose server has been removed ends, instead of being kept in silence";
+    let mut table = vec![setting("expire_quiescent_template", stranded.into(), persistent)];
+    table.push(setting("expire_nodest_conn", 1, removed));
     if services.iter().any(VirtualService::is_hashed) {
-        table.push(setting(
-            "sloppy_tcp",
-            1,
-            "a connection that another director began goes on here: the hash leads to the same server",
-        ));
+        let goes_on =
+            "a connection that another director began goes on here: the hash leads to the same server";
+        table.push(setting("sloppy_tcp", 1, goes_on));
     }
     if general.sync.is_some() {
-        table.extend([
-            setting(
-                "backup_only",
-                0,
-                "every director forwards, and is told of the others' connections as well",
-            ),
-            setting(
-                "sync_refresh_period",
-                REFRESH_S,
-                "other directors are told of a connection again and again, or they would forget it",
-            ),
-        ]);
+        let both = "every director forwards, and is told of the others' connections as well";
+        let again = "other directors are told of a connection again and again, or they would forget it";
+        table.extend([setting("backup_only", 0, both), setting("sync_refresh_period", REFRESH_S, again)]);
     }
     let has = |ipv6: bool| services.iter().any(|service| service.entry.key.is_ipv6() == ipv6);
     table.extend(forwarding(devices.iter().map(String::as_str), has(false), has(true)));

@@ -2,23 +2,25 @@
 //! its table is read.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
 };
-use netlink_packet_route::route::{RouteAttribute, RouteMessage};
+use netlink_packet_route::route::RouteAttribute;
 use nix::net::if_::if_nametoindex;
 use onemac_core::time::Time;
 use onemac_definition::{Definition, Method};
 use onemac_rules::MacAddr;
-use rtnetlink::{Handle, RouteMessageBuilder, new_connection};
+use rtnetlink::Handle;
 
 use super::forwards::Neighbours;
 use super::pool;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
+use crate::kernel::addresses;
+use crate::kernel::rtnl::{self, attribute};
 
 /// Port of the discard service.
 const DISCARD: u16 = 9;
@@ -98,7 +100,7 @@ impl Watch {
     /// Must be called within the runtime that calls [`look`](Self::look).
     pub fn open(known: Neighbours) -> Result<Self> {
         let heard = Heard { answering: known.keys().copied().collect(), known, ..Heard::default() };
-        Ok(Watch { handle: open()?, heard })
+        Ok(Watch { handle: rtnl::connect()?, heard })
     }
 
     /// Reads the kernel's table, and makes the kernel ask for servers whose entries are not fresh.
@@ -163,13 +165,8 @@ enum Entry {
 }
 
 async fn table(handle: &Handle) -> Result<Vec<Neighbour>> {
-    let mut found = Vec::new();
-    let mut all = std::pin::pin!(handle.neighbours().get().execute());
-    let cannot = |e| Failure::failed(format_args!("cannot read the kernel's table of neighbours: {e}"));
-    while let Some(neighbour) = all.try_next().await.map_err(cannot)? {
-        found.extend(read(&neighbour));
-    }
-    Ok(found)
+    let all = handle.neighbours().get().execute().try_filter_map(|one| std::future::ready(Ok(read(&one))));
+    all.try_collect().await.map_err(cannot!("read the kernel's table of neighbours"))
 }
 
 /// Returns those of these machines that do not answer the kernel on this device. It asks anew where it believes that a machine is
@@ -197,16 +194,12 @@ async fn verify(handle: &Handle, one: &Neighbour) {
 
 fn read(neighbour: &NeighbourMessage) -> Option<Neighbour> {
     use NeighbourState::{Delay, Failed, Incomplete, Noarp, Permanent, Probe, Reachable, Stale};
-    let (mut address, mut mac) = (None, None);
-    for attribute in &neighbour.attributes {
-        match attribute {
-            NeighbourAttribute::Destination(NeighbourAddress::Inet(a)) => address = Some(IpAddr::V4(*a)),
-            NeighbourAttribute::Destination(NeighbourAddress::Inet6(a)) => address = Some(IpAddr::V6(*a)),
-            NeighbourAttribute::LinkLayerAddress(bytes) => mac = <[u8; 6]>::try_from(bytes.as_slice()).ok(),
-            _ => {}
-        }
-    }
-    let known = |fresh, believed| Some(Entry::Known { mac: MacAddr(mac?), fresh, believed });
+    let address = match *attribute!(neighbour.attributes, NeighbourAttribute::Destination)? {
+        NeighbourAddress::Inet(v4) => v4.into(),
+        NeighbourAddress::Inet6(v6) => v6.into(),
+        _ => return None,
+    };
+    let known = |fresh, believed| Some(Entry::Known { mac: rtnl::mac(neighbour)?, fresh, believed });
     let entry = match neighbour.header.state {
         Reachable => known(true, true)?,
         Permanent | Noarp => known(true, false)?,
@@ -215,15 +208,13 @@ fn read(neighbour: &NeighbourMessage) -> Option<Neighbour> {
         Failed => Entry::Failed,
         _ => return None,
     };
-    Some(Neighbour { device: neighbour.header.ifindex, address: address?, entry })
+    Some(Neighbour { device: neighbour.header.ifindex, address, entry })
 }
 
 /// Makes the kernel ask for a server's MAC address, by a datagram: it needs the address to send, and confirms an old one.
 fn ask(server: IpAddr) {
-    let any: IpAddr =
-        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     // An error shows in the table.
-    if let Ok(socket) = UdpSocket::bind(SocketAddr::new(any, 0)) {
+    if let Ok(socket) = addresses::socket_for(server) {
         let _ = socket.set_nonblocking(true);
         let _ = socket.send_to(&[], SocketAddr::new(server, DISCARD));
     }
@@ -236,18 +227,10 @@ struct Way {
 }
 
 async fn way(handle: &Handle, to: IpAddr) -> Option<Way> {
-    let route: RouteMessage = match to {
-        IpAddr::V4(a) => RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(a, 32).build(),
-        IpAddr::V6(a) => RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(a, 128).build(),
-    };
-    let found = std::pin::pin!(handle.route().get(route).execute()).try_next().await.ok()??;
-    let device = found.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Oif(index) => Some(*index),
-        _ => None,
-    })?;
-    let by_gateway =
-        found.attributes.iter().any(|a| matches!(a, RouteAttribute::Gateway(_) | RouteAttribute::Via(_)));
-    Some(Way { device, by_gateway })
+    let found =
+        std::pin::pin!(handle.route().get(rtnl::route_to(to).ok()?).execute()).try_next().await.ok()??;
+    let device = *attribute!(found.attributes, RouteAttribute::Oif)?;
+    Some(Way { device, by_gateway: rtnl::has_gateway(&found.attributes) })
 }
 
 /// Refuses, before anything is made, servers of the method `direct` that are not on the service device's segment. Returns
@@ -257,7 +240,7 @@ pub async fn survey(definition: &Definition, device: &str) -> Result<Neighbours>
     if direct.is_empty() {
         return Ok(Neighbours::new());
     }
-    let handle = open()?;
+    let handle = rtnl::connect()?;
     // A missing device is reported elsewhere.
     let Ok(index) = if_nametoindex(device) else { return Ok(Neighbours::new()) };
     let own = if_nametoindex("lo").ok();
@@ -274,10 +257,10 @@ pub async fn survey(definition: &Definition, device: &str) -> Result<Neighbours>
             None => "nowhere: there is no route to it",
         };
         // An address or a route may come a little later, as at boot.
-        return Err(Failure::failed(format_args!(
+        return Err(failed!(
             "the real server {server} is {why}, and the method `direct` reaches only servers on the segment of {device}; \
              give {device} an address of the server's network, or use the method `nat`"
-        )));
+        ));
     }
     let mac = |one: Neighbour| match one.entry {
         Entry::Known { mac, .. } if one.device == index && direct.contains(&one.address) => {
@@ -293,7 +276,7 @@ pub async fn devices(servers: BTreeSet<IpAddr>) -> Result<BTreeSet<String>> {
     if servers.is_empty() {
         return Ok(BTreeSet::new());
     }
-    let handle = open()?;
+    let handle = rtnl::connect()?;
     let mut devices = BTreeSet::new();
     for server in servers {
         if let Some(Way { device, .. }) = way(&handle, server).await
@@ -311,13 +294,6 @@ pub fn servers(definition: &Definition, method: Method) -> impl Iterator<Item = 
     let backends = definition.services.iter().filter_map(|service| service.backends.as_ref());
     let of_method = backends.filter(move |backends| backends.method == method);
     of_method.flat_map(pool::addresses).filter_map(pool::ip)
-}
-
-fn open() -> Result<Handle> {
-    let (connection, handle, _) =
-        new_connection().map_err(|e| Failure::failed(format_args!("cannot open a netlink socket: {e}")))?;
-    tokio::spawn(connection);
-    Ok(handle)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use super::changes::Changes;
 use super::forwards::{self, Hosts, Neighbours};
 use super::pool::{self, Key};
 use super::virtual_services::{self, VirtualService};
-use crate::files;
+use crate::files::{self, boot};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Saved {
@@ -34,10 +34,6 @@ fn path(run_dir: &Path) -> PathBuf {
     run_dir.join("backends.json")
 }
 
-fn boot() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().into()
-}
-
 /// Removes the file.
 pub fn remove(run_dir: &Path) {
     let _ = fs::remove_file(path(run_dir));
@@ -51,16 +47,15 @@ impl Saved {
 
     /// Reads the file; the result is empty if there is no file of this boot that can be read.
     pub fn load(run_dir: &Path) -> Self {
-        let read = fs::read(path(run_dir)).ok().and_then(|text| serde_json::from_slice::<Saved>(&text).ok());
-        read.filter(|saved| saved.boot == boot()).unwrap_or_default()
+        files::read(&path(run_dir)).filter(|saved: &Saved| saved.boot == boot()).unwrap_or_default()
     }
 
     pub fn store(&self, run_dir: &Path) {
-        let text = serde_json::to_vec(self).unwrap_or_default();
-        if let Err(error) = files::replace(&path(run_dir), &text) {
+        let path = path(run_dir);
+        if let Err(error) = files::write(&path, self) {
             tracing::warn!(
                 "cannot write {}: {error}; a restart forgets changes of real servers",
-                path(run_dir).display()
+                path.display()
             );
         }
     }

@@ -5,13 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use nix::libc;
 use onemac_rules::MacAddr;
 use pnet::packet::Packet;
-use pnet::packet::ethernet::{EtherTypes, MutableEthernetPacket};
 use pnet::packet::ip::IpNextHeaderProtocols;
 use pnet::packet::ipv4::{self, Ipv4Packet, MutableIpv4Packet};
 use pnet::packet::ipv6::{Ipv6Packet, MutableIpv6Packet};
 use pnet::packet::tcp::{self, MutableTcpPacket, TcpFlags, TcpPacket};
-use pnet::util::MacAddr as PnetMac;
 use socket2::SockFilter;
+
+use crate::kernel::packet_filter::{is, take};
 
 /// The length of a frame's header.
 pub const ETHERNET: usize = 14;
@@ -71,14 +71,13 @@ impl Segment {
 }
 
 /// A packet as a frame from one machine to another.
-pub fn frame(from: MacAddr, to: MacAddr, packet: &[u8]) -> Option<Vec<u8>> {
-    let mut frame = vec![0; ETHERNET + packet.len()];
-    let mut ethernet = MutableEthernetPacket::new(&mut frame)?;
-    ethernet.set_source(PnetMac::from(from.0));
-    ethernet.set_destination(PnetMac::from(to.0));
-    ethernet.set_ethertype(if is_ipv4(packet) { EtherTypes::Ipv4 } else { EtherTypes::Ipv6 });
-    ethernet.set_payload(packet);
-    Some(frame)
+pub fn frame(from: MacAddr, to: MacAddr, packet: &[u8]) -> Vec<u8> {
+    [&to.0[..], &from.0, &ethertype(packet), packet].concat()
+}
+
+/// The ethertype of an IP packet.
+pub fn ethertype(packet: &[u8]) -> [u8; 2] {
+    if is_ipv4(packet) { [0x08, 0x00] } else { [0x86, 0xdd] }
 }
 
 pub fn is_ipv4(packet: &[u8]) -> bool {
@@ -119,10 +118,6 @@ pub fn accepting() -> [SockFilter; 16] {
         SockFilter::new((libc::BPF_LD | libc::BPF_B | mode) as u16, 0, 0, at)
     };
     let and = |value| SockFilter::new((libc::BPF_ALU | libc::BPF_AND | libc::BPF_K) as u16, 0, 0, value);
-    let is = |value: u32, yes, no| {
-        SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16, yes, no, value)
-    };
-    let take = |bytes: u32| SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, bytes);
     let header_length = (libc::BPF_LDX | libc::BPF_B | libc::BPF_MSH) as u16;
     [
         load(libc::BPF_ABS, 0),

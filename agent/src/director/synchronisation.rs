@@ -36,11 +36,8 @@ pub struct Synchronisation(Remembered<Own>);
 
 /// Both daemons: every director tells, and is told.
 pub fn daemons(ConnectionSync { interface, id }: &ConnectionSync) -> [SyncDaemon; 2] {
-    [SyncRole::Master, SyncRole::Backup].map(|role| SyncDaemon {
-        role,
-        interface: interface.clone(),
-        id: *id,
-    })
+    let daemon = |role| SyncDaemon { role, interface: interface.clone(), id: *id };
+    [SyncRole::Master, SyncRole::Backup].map(daemon)
 }
 
 impl Synchronisation {
@@ -70,11 +67,11 @@ impl Synchronisation {
         let missing: Vec<SyncDaemon> = daemons(wanted).into_iter().filter(|d| !running.contains(d)).collect();
         let foreign = running.iter().find(|daemon| !own || !daemons(wanted).contains(daemon));
         if let Some(daemon) = foreign {
-            return Err(Failure::failed(format_args!(
+            return Err(failed!(
                 "the kernel's IPVS has a synchronisation daemon already, which onemac did not start: stop it with `{}`, \
                  and what starts it (keepalived's `lvs_sync_daemon`, ipvsadm.service)",
                 stopping(daemon)
-            )));
+            ));
         }
         let index_is_known = self.0.value.index.is_some() || index.is_none();
         if !missing.is_empty() || !index_is_known {
@@ -127,11 +124,10 @@ fn stopping(daemon: &SyncDaemon) -> String {
 
 fn read_threshold() -> Result<String> {
     let text = fs::read_to_string(THRESHOLD);
-    let text = text.map_err(|e| Failure::failed(format_args!("cannot read {THRESHOLD}: {e}")))?;
+    let text = text.map_err(cannot!("read {THRESHOLD}"))?;
     Ok(text.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
 fn write_threshold(value: &str) -> Result<()> {
-    fs::write(THRESHOLD, value)
-        .map_err(|e| Failure::failed(format_args!("cannot write {value} to {THRESHOLD}: {e}")))
+    fs::write(THRESHOLD, value).map_err(cannot!("write {value} to {THRESHOLD}"))
 }

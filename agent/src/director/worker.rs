@@ -13,7 +13,6 @@ use onemac_checks::{Outcome, Runner};
 use onemac_core::time::Time;
 use onemac_definition::{Definition, Service};
 use onemac_rules::{Forward, MacAddr};
-use tokio::runtime;
 use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel};
 
 use super::astray::{Astray, Reported, Slots};
@@ -26,7 +25,7 @@ use super::saved::Saved;
 use super::updates::{HealthChange, Instruction, Update};
 use super::{as_client, changes, connections, forwards};
 use crate::clock;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::{random, setup};
 
 /// Interval at which time counts: for servers that warm up, and for MAC addresses that are still unknown.
@@ -79,10 +78,10 @@ pub fn start(
     tell: Box<dyn Fn(Vec<Forward>) + Send>,
     table: Table,
 ) -> Result<(UnboundedSender<Instruction>, Receiver<Update>)> {
-    let cannot = |e| Failure::failed(format_args!("cannot start the thread that checks real servers: {e}"));
-    let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(cannot)?;
+    let runtime = crate::runtime::runtime()?;
     let seed = u64::from_le_bytes(random::bytes()?);
-    let (runner, outcomes) = Runner::start(Vec::new(), seed, clock::now).map_err(cannot)?;
+    let (runner, outcomes) =
+        Runner::start(Vec::new(), seed, clock::now).map_err(cannot!("start the checks of real servers"))?;
     let watch = {
         let _inside = runtime.enter();
         Watch::open(saved.neighbours())?
@@ -115,7 +114,7 @@ pub fn start(
         }
         runtime.block_on(worker.serve(ordered, outcomes, updates));
     };
-    std::thread::Builder::new().name("director".into()).spawn(serve).map_err(cannot)?;
+    crate::runtime::thread("director", serve)?;
     Ok((instructions, told))
 }
 

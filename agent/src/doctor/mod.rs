@@ -146,10 +146,10 @@ pub async fn running(run_dir: &Path) -> Result<Examination> {
     };
     report.sees = answer.get("sees").and_then(Value::as_object).cloned().unwrap_or_default();
     let status: Status = serde_json::from_value(answer).map_err(|error| {
-        Failure::failed(format_args!(
+        failed!(
             "cannot read the agent's answer: {error}; is this program of another version? `onemac restart` upgrades \
              the agent"
-        ))
+        )
     })?;
     cluster::check(&mut report, &status);
     machine::check(&mut report, Some(&status));

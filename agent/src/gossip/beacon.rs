@@ -45,7 +45,7 @@ impl Beacon {
 
     /// Whether this path is on that device, and receives all its frames.
     pub fn is_on(&self, index: u32) -> bool {
-        self.socket.index() == index && !self.socket.went_down() && !self.ended
+        self.socket.is_on(index) && !self.ended
     }
 
     /// Sends the frames of a message, one under each accepted secret. Succeeds if one of them has left.

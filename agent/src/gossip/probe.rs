@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 use super::{Mac, is_authentic, mac};
 use crate::secret::Key;
 
-const ETHERNET: usize = 14;
 const UDP: usize = 8;
 const IPPROTO_UDP: u8 = 17;
 /// Number of the header with destination options (RFC 8200, 4.6).
@@ -89,13 +88,7 @@ pub fn frame(macs: ([u8; 6], [u8; 6]), from: IpAddr, to: IpAddr, port: u16, said
     };
     datagram.set_checksum(sum);
     let (source, destination) = macs;
-    let mut frame = Vec::with_capacity(ETHERNET + header.len() + udp.len());
-    frame.extend_from_slice(&destination);
-    frame.extend_from_slice(&source);
-    frame.extend_from_slice(&ethertype);
-    frame.extend_from_slice(&header);
-    frame.extend_from_slice(&udp);
-    Some(frame)
+    Some([&destination[..], &source, &ethertype, &header, &udp].concat())
 }
 
 /// Builds the IPv4 header, with four bytes of padding as option (RFC 791, 3.1: no operation).
@@ -137,6 +130,8 @@ pub fn is_one(frame: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const ETHERNET: usize = 14;
     use crate::secret::SecretId;
 
     fn key(n: u8) -> Key {

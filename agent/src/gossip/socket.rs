@@ -3,14 +3,15 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{RcvBufForce, SndBufForce};
 use onemac_core::node::UNAUTHENTICATED_INTERVAL;
 use onemac_core::time::Time;
+use parking_lot::{Mutex, RwLock};
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 
@@ -155,7 +156,7 @@ impl GossipSocket {
             return false;
         }
         let (greeting, datagram) = {
-            let mut authenticator = self.authenticator();
+            let mut authenticator = self.authenticator.lock();
             match authenticator.knows(to) {
                 true => {
                     let greeting =
@@ -173,19 +174,19 @@ impl GossipSocket {
 
     /// Replaces the keys.
     pub fn set_keys(&self, keys: Vec<Key>) {
-        self.authenticator().set_keys(keys);
+        self.authenticator.lock().set_keys(keys);
     }
 
     /// Returns the secrets that the other hosts use and accept.
     pub fn peer_secrets(&self) -> HashMap<String, PeerSecrets> {
-        let authenticator = self.authenticator();
-        self.known_peers().iter().map(|(at, host)| (host.clone(), authenticator.peer_secrets(*at))).collect()
+        let authenticator = self.authenticator.lock();
+        self.peers.read().iter().map(|(at, host)| (host.clone(), authenticator.peer_secrets(*at))).collect()
     }
 
     /// Sends `body` to one host or to all; returns whether any datagram left.
     pub fn send_to_hosts(&self, only: Option<&str>, kind: Kind, body: &[u8]) -> bool {
         let mut left = false;
-        for (&address, host) in &*self.known_peers() {
+        for (&address, host) in &*self.peers.read() {
             if only.is_none_or(|wanted| wanted == host) {
                 left |= self.send(address, kind, body);
             }
@@ -195,18 +196,12 @@ impl GossipSocket {
 
     /// Returns the last sender that is no configured host.
     pub fn stranger(&self) -> Option<SocketAddr> {
-        *self.stranger.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Locks the other hosts for reading.
-    fn known_peers(&self) -> RwLockReadGuard<'_, HashMap<SocketAddr, String>> {
-        // A panic while the lock was held leaves the old hosts or the new ones.
-        self.peers.read().unwrap_or_else(PoisonError::into_inner)
+        *self.stranger.lock()
     }
 
     /// Replaces the other hosts.
     pub fn set_peers(&self, peers: HashMap<SocketAddr, String>) {
-        *self.peers.write().unwrap_or_else(PoisonError::into_inner) = peers;
+        *self.peers.write() = peers;
     }
 
     /// Starts reading. The returned queue gets all genuine messages.
@@ -248,14 +243,14 @@ impl GossipSocket {
     }
 
     fn receive(&self, from: SocketAddr, datagram: &[u8], queue: &mpsc::Sender<Incoming>) {
-        let peers = self.known_peers();
+        let peers = self.peers.read();
         let Some(host) = peers.get(&from) else {
             self.counts.unknown.fetch_add(1, Ordering::Relaxed);
-            *self.stranger.lock().unwrap_or_else(PoisonError::into_inner) = Some(from);
+            *self.stranger.lock() = Some(from);
             return;
         };
         let greeting = {
-            let mut authenticator = self.authenticator();
+            let mut authenticator = self.authenticator.lock();
             let met = authenticator.knows(from);
             match authenticator.verify(from, datagram) {
                 Verified::New(kind, body) => {
@@ -266,7 +261,7 @@ impl GossipSocket {
                 }
                 Verified::Greet => {
                     let may_greet =
-                        may(&mut self.limits().entry(from).or_default().greeted, GREETING_INTERVAL);
+                        may(&mut self.limits.lock().entry(from).or_default().greeted, GREETING_INTERVAL);
                     may_greet.then(|| authenticator.sign_greeting(from, datagram))
                 }
                 Verified::Replay => {
@@ -275,7 +270,7 @@ impl GossipSocket {
                 }
                 Verified::Forged => {
                     self.counts.forged.fetch_add(1, Ordering::Relaxed);
-                    if may(&mut self.limits().entry(from).or_default().told, UNAUTHENTICATED_INTERVAL) {
+                    if may(&mut self.limits.lock().entry(from).or_default().told, UNAUTHENTICATED_INTERVAL) {
                         let _ = queue.try_send(Incoming::Unauthenticated(host.clone()));
                     }
                     None
@@ -323,14 +318,5 @@ impl GossipSocket {
                 false
             }
         }
-    }
-
-    fn limits(&self) -> MutexGuard<'_, HashMap<SocketAddr, Limits>> {
-        self.limits.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn authenticator(&self) -> MutexGuard<'_, Authenticator> {
-        // A panic while the lock was held leaves counters that are at worst too high.
-        self.authenticator.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

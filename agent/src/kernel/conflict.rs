@@ -39,13 +39,9 @@ struct Holders {
 async fn holders(wanted: &Wanted) -> Result<Holders> {
     let asked = wanted.clone();
     let found = tokio::task::spawn_blocking(move || ask(&asked)).await;
-    found.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(|e| {
-        Failure::failed(format_args!(
-            "cannot ask on {} who holds the shared addresses: {e}; this needs root, or CAP_NET_ADMIN and \
-             CAP_NET_RAW",
-            wanted.device
-        ))
-    })
+    let (device, advice) = (&wanted.device, "this needs root, or CAP_NET_ADMIN and CAP_NET_RAW");
+    let cannot = |e| failed!("cannot ask on {device} who holds the shared addresses: {e}; {advice}");
+    found.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(cannot)
 }
 
 /// Describes in a sentence the machine outside the cluster that answers for a shared address; an error if no probe can be sent.

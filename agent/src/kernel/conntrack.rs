@@ -1,12 +1,13 @@
 //! Fill of conntrack's table, which covers the whole host, and a check of the boot file for our rules.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
+use crate::failure::Result;
 use crate::messages::Conntrack;
 use crate::warnings::Warnings;
 
@@ -26,10 +27,7 @@ const NFTABLES_CONF: &str = "/etc/nftables.conf";
 
 /// Reads the number of tracked connections and its limit; `None` where the kernel has no conntrack.
 pub fn table() -> Option<Conntrack> {
-    let read = |what: &str| {
-        let text = fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{what}")).ok()?;
-        text.trim().parse().ok()
-    };
+    let read = |what| super::sysctl::read(&format!("net/netfilter/nf_conntrack_{what}")).ok().map(u64::from);
     Some(Conntrack { count: read("count")?, max: read("max")? })
 }
 
@@ -47,7 +45,7 @@ pub fn tell(followed: &[String]) {
 }
 
 /// Checks the table and the boot file while the agent runs, in a thread of its own: the loop does not wait for a disk.
-pub fn watch(warnings: Warnings) {
+pub fn watch(warnings: Warnings) -> Result<()> {
     let checks = move || {
         for check in 0u64.. {
             judge(table(), &warnings);
@@ -58,9 +56,7 @@ pub fn watch(warnings: Warnings) {
             thread::sleep(EVERY);
         }
     };
-    if let Err(error) = thread::Builder::new().name("conntrack".into()).spawn(checks) {
-        tracing::warn!("cannot start the thread that watches conntrack's table: {error}");
-    }
+    crate::runtime::thread("conntrack", checks).map(drop)
 }
 
 /// Reads an ordinary file up to the limit; never waits for the other end of a pipe.
@@ -96,20 +92,17 @@ fn holds_our_rules(text: &str) -> bool {
 }
 
 fn judge_boot_file(saved: bool, warnings: &Warnings) {
-    if saved {
-        warnings.raise(
-            BOOT_FILE,
-            format!("{NFTABLES_CONF} holds the agent's rules, as `nft list ruleset` shows them"),
-            "remove the tables `netdev onemac`, `inet onemac` and `arp onemac` from it: where their device is missing \
-             at boot, older kernels (6.1 and 6.12) load nothing of the file, this host's own firewall neither",
-        );
-    } else {
-        warnings.clear(BOOT_FILE);
-    }
+    let what =
+        saved.then(|| format!("{NFTABLES_CONF} holds the agent's rules, as `nft list ruleset` shows them"));
+    let advice = "remove the tables `netdev onemac`, `inet onemac` and `arp onemac` from it: where their device is missing \
+                  at boot, older kernels (6.1 and 6.12) load nothing of the file, this host's own firewall neither";
+    warnings.set(BOOT_FILE, what, advice);
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -132,13 +125,13 @@ mod tests {
 
     #[test]
     fn a_boot_file_that_is_a_pipe_holds_nobody_up() {
-        let path = std::env::temp_dir().join(format!("onemac-boot-{}", std::process::id()));
+        let path = tempfile::tempdir().unwrap();
+        let path = path.path().join("file");
         nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();
         assert_eq!(boot_text(&path).unwrap(), "");
         fs::remove_file(&path).unwrap();
         fs::write(&path, "table netdev onemac {\n}\n").unwrap();
         assert!(holds_our_rules(&boot_text(&path).unwrap()));
-        fs::remove_file(&path).unwrap();
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use onemac_rules::MacAddr;
 use pnet::packet::Packet;
 use pnet::packet::arp::{ArpHardwareTypes, ArpOperations, ArpPacket, MutableArpPacket};
-use pnet::packet::ethernet::{EtherTypes, EthernetPacket, MutableEthernetPacket};
+use pnet::packet::ethernet::{EtherTypes, EthernetPacket};
 use pnet::packet::icmpv6::ndp::{
     MutableNeighborAdvertPacket, MutableNeighborSolicitPacket, NeighborAdvertFlags, NeighborAdvertPacket,
 };
@@ -90,10 +90,9 @@ pub fn reply(from: MacAddr, (vip, mac): (IpAddr, MacAddr), (asker, to): End) -> 
 /// of the sender, so that the receiver's kernel ignores the frame.
 pub fn proof((from, own): End, vip: IpAddr, mac: MacAddr) -> Option<Vec<u8>> {
     let to = if vip.is_ipv6() { NOBODY.into() } else { own };
-    reply(from, (vip, mac), (MacAddr([0xff; 6]), to)).map(|mut frame| {
-        frame[..6].copy_from_slice(&[0xff; 6]);
-        frame
-    })
+    let mut frame = reply(from, (vip, mac), (MacAddr([0xff; 6]), to))?;
+    frame[..6].fill(0xff);
+    Some(frame)
 }
 
 /// Reads a question: the asker and the address asked for.
@@ -118,27 +117,13 @@ pub fn asked(frame: &[u8]) -> Option<(End, IpAddr)> {
 pub fn announcement(from: MacAddr, vip: IpAddr, mac: MacAddr) -> Option<Vec<u8>> {
     match vip {
         IpAddr::V4(vip) => arp_request(from, (mac, vip), vip),
-        IpAddr::V6(vip) => advertisement(from, vip, mac),
+        IpAddr::V6(_) => reply(from, (vip, mac), (from, Ipv6Addr::UNSPECIFIED.into())),
     }
-}
-
-fn ethernet(
-    frame: &mut [u8],
-    from: MacAddr,
-    to: [u8; 6],
-    kind: pnet::packet::ethernet::EtherType,
-) -> Option<()> {
-    let mut packet = MutableEthernetPacket::new(frame)?;
-    packet.set_source(PnetMac::from(from.0));
-    packet.set_destination(PnetMac::from(to));
-    packet.set_ethertype(kind);
-    Some(())
 }
 
 /// Builds an ARP request; `sender` may be unspecified.
 fn arp_request(from: MacAddr, (mac, sender): (MacAddr, Ipv4Addr), asked: Ipv4Addr) -> Option<Vec<u8>> {
-    let mut frame = vec![0; ETHERNET + ARP];
-    ethernet(&mut frame, from, [0xff; 6], EtherTypes::Arp)?;
+    let mut frame = [&[0xff; 6][..], &from.0, &EtherTypes::Arp.0.to_be_bytes(), &[0; ARP]].concat();
     let mut arp = MutableArpPacket::new(&mut frame[ETHERNET..])?;
     arp.set_hardware_type(ArpHardwareTypes::Ethernet);
     arp.set_protocol_type(EtherTypes::Ipv4);
@@ -152,7 +137,7 @@ fn arp_request(from: MacAddr, (mac, sender): (MacAddr, Ipv4Addr), asked: Ipv4Add
 }
 
 /// Returns the solicited-node multicast address (RFC 4291, 2.7.1).
-fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
+pub(super) fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
     let [.., a, b, c] = address.octets();
     Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c])
 }
@@ -163,12 +148,6 @@ fn solicitation(from: MacAddr, vip: Ipv6Addr) -> Option<Vec<u8>> {
     ask.set_icmpv6_type(Icmpv6Types::NeighborSolicit);
     ask.set_target_addr(vip);
     icmpv6(from, (Ipv6Addr::UNSPECIFIED, solicited_node(vip)), &mut message)
-}
-
-fn advertisement(from: MacAddr, vip: Ipv6Addr, mac: MacAddr) -> Option<Vec<u8>> {
-    let mut message =
-        message(Icmpv6Types::NeighborAdvert, vip, NeighborAdvertFlags::Override, (TARGET, mac))?;
-    icmpv6(from, (vip, ALL_NODES), &mut message)
 }
 
 /// Builds a solicitation or an advertisement, which have the same form, with one option: a link-layer address.
@@ -194,8 +173,8 @@ fn icmpv6(from: MacAddr, (sender, to): (Ipv6Addr, Ipv6Addr), message: &mut [u8])
     let sum = icmpv6::checksum(&Icmpv6Packet::new(message)?, &sender, &to);
     MutableIcmpv6Packet::new(message)?.set_checksum(sum);
     let [.., a, b, c, d] = to.octets();
-    let mut frame = vec![0; ETHERNET + IPV6];
-    ethernet(&mut frame, from, [0x33, 0x33, a, b, c, d], EtherTypes::Ipv6)?;
+    let group = [0x33, 0x33, a, b, c, d];
+    let mut frame = [&group[..], &from.0, &EtherTypes::Ipv6.0.to_be_bytes(), &[0; IPV6]].concat();
     let mut ip = MutableIpv6Packet::new(&mut frame[ETHERNET..])?;
     ip.set_version(6);
     ip.set_payload_length(message.len() as u16);

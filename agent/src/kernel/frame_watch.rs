@@ -18,8 +18,9 @@ use tokio::sync::{mpsc, watch};
 
 use super::PathState;
 use super::packet::PacketSocket;
+use super::packet_filter::{is, load, take};
 use crate::clock;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::warnings::Warnings;
 
 /// Key of the warning that the thread cannot receive frames.
@@ -73,10 +74,7 @@ pub fn open(
     let last = Arc::new(AtomicU64::new(0));
     let (tell, frames) = mpsc::channel(1);
     let listener = Listener { path, heartbeat, last: Arc::clone(&last), tell, warnings: warnings.clone() };
-    let spawned = thread::Builder::new().name("frame-watch".into()).spawn(move || listener.listen());
-    let spawned = spawned
-        .map_err(|e| Failure::failed(format_args!("cannot start the thread that listens for frames: {e}")))?;
-    let listener = spawned.thread().clone();
+    let listener = crate::runtime::thread("frame-watch", move || listener.listen())?;
     Ok((FrameWatch { heartbeat, last, due: Time::default(), listener }, frames))
 }
 
@@ -128,7 +126,7 @@ impl Listener {
                 return Ok(true);
             }
             let PathState { index: now, mac: own, .. } = self.path.borrow().clone();
-            let elsewhere = (now, own) != (index, mac) || socket.went_down();
+            let elsewhere = (now, own) != (index, mac) || !socket.is_on(index);
             if elsewhere || self.last.load(Ordering::Relaxed) > began || self.tell.is_closed() {
                 return Ok(false);
             }
@@ -145,22 +143,15 @@ fn is_gone(error: &io::Error) -> bool {
 /// send them back.
 fn of_others(mac: [u8; 6]) -> [SockFilter; 10] {
     let [a, b, c, d, e, f] = mac;
-    let load = |size: u32, from: i32| {
-        SockFilter::new((libc::BPF_LD | size | libc::BPF_ABS) as u16, 0, 0, from as u32)
-    };
-    let jump = |test: u32, value: u32, yes: u8, no: u8| {
-        SockFilter::new((libc::BPF_JMP | test | libc::BPF_K) as u16, yes, no, value)
-    };
-    let take = |bytes: u32| SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, bytes);
     [
-        load(libc::BPF_W, libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE),
-        jump(libc::BPF_JEQ, libc::PACKET_OUTGOING.into(), 7, 0),
-        load(libc::BPF_W, libc::SKF_AD_OFF + libc::SKF_AD_VLAN_TAG),
-        jump(libc::BPF_JSET, 0x0fff, 5, 0),
-        load(libc::BPF_W, 6),
-        jump(libc::BPF_JEQ, u32::from_be_bytes([a, b, c, d]), 0, 2),
-        load(libc::BPF_H, 10),
-        jump(libc::BPF_JEQ, u16::from_be_bytes([e, f]).into(), 1, 0),
+        load(4, (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE) as u32),
+        is(libc::PACKET_OUTGOING.into(), 7, 0),
+        load(4, (libc::SKF_AD_OFF + libc::SKF_AD_VLAN_TAG) as u32),
+        SockFilter::new((libc::BPF_JMP | libc::BPF_JSET | libc::BPF_K) as u16, 5, 0, 0x0fff),
+        load(4, 6),
+        is(u32::from_be_bytes([a, b, c, d]), 0, 2),
+        load(2, 10),
+        is(u16::from_be_bytes([e, f]).into(), 1, 0),
         take(1),
         take(0),
     ]

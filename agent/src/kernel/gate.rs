@@ -7,12 +7,13 @@
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mnl::{Bus, Socket};
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::libc;
+use parking_lot::Mutex;
 use rtnetlink::LinkUnspec;
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 
@@ -23,20 +24,16 @@ pub struct Gate(Arc<Mutex<(Vec<u32>, bool)>>);
 impl Gate {
     /// Replaces the list of devices.
     pub fn stand_on(&self, devices: Vec<u32>) {
-        self.lock().0 = devices;
+        self.0.lock().0 = devices;
     }
 
     /// Whether the agent itself took the devices down.
     pub fn is_shut(&self) -> bool {
-        self.lock().1
-    }
-
-    fn lock(&self) -> MutexGuard<'_, (Vec<u32>, bool)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().1
     }
 
     fn devices(&self) -> Vec<u32> {
-        self.lock().0.clone()
+        self.0.lock().0.clone()
     }
 
     /// Takes the devices down and removes these IPv4 addresses from them, because the kernel answers on every other
@@ -57,7 +54,7 @@ impl Gate {
 
     /// Takes the devices down for a moment.
     pub fn shut(&self) -> io::Result<()> {
-        self.lock().1 = true;
+        self.0.lock().1 = true;
         let mut shut = Ok(());
         for index in self.devices() {
             shut = shut.and(unless_gone(set(index, false)));
@@ -67,7 +64,7 @@ impl Gate {
 
     pub fn open(&self) -> io::Result<()> {
         self.devices().into_iter().try_for_each(|index| set(index, true))?;
-        self.lock().1 = false;
+        self.0.lock().1 = false;
         Ok(())
     }
 }
@@ -98,7 +95,7 @@ fn remove_address(index: u32, vip: Ipv4Addr) -> io::Result<()> {
 static SPARE: Mutex<Option<File>> = Mutex::new(None);
 
 fn socket() -> io::Result<Socket> {
-    let mut spare = SPARE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut spare = SPARE.lock();
     if spare.is_none() {
         *spare = File::open("/dev/null").ok();
     }

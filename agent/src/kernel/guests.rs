@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 
 use futures_util::TryStreamExt;
 use netlink_packet_route::AddressFamily;
-use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
-use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage};
+use netlink_packet_route::link::InfoKind;
+use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourMessage};
 use onemac_definition::is_agents_device;
 use onemac_rules::MacAddr;
 
-use super::link::{Links, device};
+use super::link::Links;
+use super::rtnl;
 use crate::failure::Result;
 
 impl Links {
@@ -17,36 +18,21 @@ impl Links {
     /// listens to their MAC addresses; only an ipvlan has none of its own.
     pub async fn beside_shared(&self, index: u32) -> Result<Vec<String>> {
         let links = self.all().await?;
-        let known: BTreeSet<MacAddr> = links.iter().filter_map(|link| device(link).mac).collect();
-        let is_on = |link: &&LinkMessage| link.attributes.contains(&LinkAttribute::Link(index));
-        let here = links.iter().filter(is_on).filter(|link| is_sibling(link)).map(|link| device(link).name);
-        let mut names: Vec<String> = here.filter(|name| !is_agents_device(name)).collect();
+        let known: BTreeSet<MacAddr> = links.iter().filter_map(|link| link.mac).collect();
+        // Such devices send frames to their own kind past the rules of the one below.
+        let kinds = [InfoKind::MacVlan, InfoKind::MacVtap, InfoKind::IpVlan, InfoKind::IpVtap].map(Some);
+        let here = links.into_iter().filter(|it| it.lower == Some(index) && kinds.contains(&it.kind));
+        let mut names: Vec<String> = here.map(|it| it.name).filter(|name| !is_agents_device(name)).collect();
         let request = self.handle().neighbours().get().set_address_family(AddressFamily::Bridge);
         let _alone = self.alone().await;
         let heard: Vec<NeighbourMessage> = request.execute().try_collect().await.unwrap_or_default();
         let elsewhere: BTreeSet<MacAddr> = heard
             .iter()
             .filter(|entry| entry.header.ifindex == index && entry.header.flags.contains(NeighbourFlags::Own))
-            .filter_map(mac)
+            .filter_map(rtnl::mac)
             .filter(|mac| !mac.is_group() && !known.contains(mac))
             .collect();
         names.extend(elsewhere.iter().map(|mac| format!("{mac} in another namespace")));
         Ok(names)
     }
-}
-
-fn mac(entry: &NeighbourMessage) -> Option<MacAddr> {
-    entry.attributes.iter().find_map(|attribute| match attribute {
-        NeighbourAttribute::LinkLayerAddress(bytes) => {
-            <[u8; 6]>::try_from(bytes.as_slice()).ok().map(MacAddr)
-        }
-        _ => None,
-    })
-}
-
-/// Whether the device sends frames past the rules of the one below it, to its own kind.
-fn is_sibling(link: &LinkMessage) -> bool {
-    let kinds = [InfoKind::MacVlan, InfoKind::MacVtap, InfoKind::IpVlan, InfoKind::IpVtap];
-    let has_kind = |info: &LinkInfo| matches!(info, LinkInfo::Kind(kind) if kinds.contains(kind));
-    link.attributes.iter().any(|a| matches!(a, LinkAttribute::LinkInfo(infos) if infos.iter().any(has_kind)))
 }

@@ -14,11 +14,9 @@ use futures_util::{Stream, StreamExt, TryStreamExt};
 use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
-use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
-use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteType,
-};
-use rtnetlink::{Handle, MulticastGroup, RouteMessageBuilder, new_connection, new_multicast_connection};
+use netlink_packet_route::link::InfoKind;
+use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteType};
+use rtnetlink::{Handle, MulticastGroup, RouteMessageBuilder, new_multicast_connection};
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use tokio::sync::watch;
@@ -27,10 +25,12 @@ use onemac_core::sight::PerVersion;
 use onemac_definition::is_agents_device;
 use onemac_rules::INSIDE_MAX;
 
+use super::link::{self, Device};
 use super::netfilter::Netfilter;
 use super::reverse_path::ReversePath;
+use super::rtnl::{self, attribute};
 use super::way_back::{WayBack, Ways, either};
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::instance::names;
 use crate::warnings::Warnings;
 
@@ -61,17 +61,6 @@ pub struct Outside {
     pub shared: Vec<IpAddr>,
     /// Addresses of the cluster's hosts.
     pub hosts: Vec<IpAddr>,
-}
-
-/// Facts about a device that decide whether it is inside.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Device {
-    index: u32,
-    name: String,
-    carrier: bool,
-    kind: Option<InfoKind>,
-    /// Bridge, bond or VRF to which the device belongs.
-    master: Option<u32>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -135,24 +124,22 @@ impl Facts {
 
 /// Returns the indices of the inside devices.
 pub async fn devices(outside: &Outside) -> Result<BTreeSet<u32>> {
-    let (connection, handle, _) = new_connection().map_err(|e| cannot("list the devices", e))?;
-    tokio::spawn(connection);
-    Ok(judge(&read_facts(&handle).await?, outside))
+    Ok(judge(&read_facts(&rtnl::connect()?).await?, outside))
 }
 
 /// Warns once of routes that lose clients' requests.
 pub async fn check_routes(outside: &Outside, warnings: &Warnings) -> Result<()> {
-    let (connection, handle, _) = new_connection().map_err(|e| cannot("list the routes", e))?;
-    tokio::spawn(connection);
-    ReversePath::default().judge(&outside.name, read_facts(&handle).await?.other_way_out(outside), warnings);
+    ReversePath::default().judge(
+        &outside.name,
+        read_facts(&rtnl::connect()?).await?.other_way_out(outside),
+        warnings,
+    );
     Ok(())
 }
 
 /// Whether this host has a default route, on any device.
 pub async fn default_routes() -> Result<PerVersion<bool>> {
-    let (connection, handle, _) = new_connection().map_err(|e| cannot("list the routes", e))?;
-    tokio::spawn(connection);
-    let PerVersion { v4, v6 } = read_facts(&handle).await?.default;
+    let PerVersion { v4, v6 } = read_facts(&rtnl::connect()?).await?.default;
     Ok(PerVersion { v4: !v4.is_empty(), v6: !v6.is_empty() })
 }
 
@@ -164,15 +151,10 @@ pub fn follow(
     (reverse_path, way_back): (ReversePath, WayBack),
     warnings: Warnings,
 ) -> Result<()> {
-    let groups = [
-        MulticastGroup::Link,
-        MulticastGroup::Ipv4Ifaddr,
-        MulticastGroup::Ipv6Ifaddr,
-        MulticastGroup::Ipv4Route,
-        MulticastGroup::Ipv6Route,
-    ];
+    use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv6Ifaddr, Ipv6Route, Link};
+    let groups = [Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route];
     let (connection, handle, mut news) =
-        new_multicast_connection(&groups).map_err(|e| cannot("watch the devices", e))?;
+        new_multicast_connection(&groups).map_err(cannot!("watch the devices"))?;
     tokio::spawn(connection);
     let tell = netfilter.insider();
     tokio::spawn(async move {
@@ -205,17 +187,14 @@ pub fn follow(
                     BTreeSet::new()
                 }
             };
-            match found.len() > INSIDE_MAX {
-                true => warnings.raise(
-                    "inside",
-                    format!(
-                        "{} devices lead to this host's own containers; the rules have room for {INSIDE_MAX}",
-                        found.len()
-                    ),
-                    "containers behind the rest cannot use the shared addresses: put them behind one bridge",
-                ),
-                false => drop(warnings.clear("inside")),
-            }
+            let what = |n| {
+                format!(
+                    "{n} devices lead to this host's own containers; the rules have room for {INSIDE_MAX}"
+                )
+            };
+            let advice =
+                "containers behind the rest cannot use the shared addresses: put them behind one bridge";
+            warnings.set("inside", Some(found.len()).filter(|n| *n > INSIDE_MAX).map(what), advice);
             if found != known {
                 tracing::debug!("devices of this host's own containers: {found:?}");
                 if !tell(found.clone()) {
@@ -248,15 +227,13 @@ pub fn follow(
 
 /// Warns of a host that would ask from a shared address: the answers go to the owner of the slice.
 fn judge_own_v6(lacks: bool, device: &str, warnings: &Warnings) {
-    match lacks {
-        true => warnings.raise(
-            OWN_V6,
-            "this host has no IPv6 address of its own: what it asks the world leaves from a shared address, and other hosts get the \
-             answers",
-            format!("give it one: ip address add ADDRESS/64 dev {device}"),
-        ),
-        false => drop(warnings.clear(OWN_V6)),
-    }
+    let what = "this host has no IPv6 address of its own: what it asks the world leaves from a shared address, and other hosts get \
+                the answers";
+    warnings.set(
+        OWN_V6,
+        lacks.then_some(what),
+        format!("give it one: ip address add ADDRESS/64 dev {device}"),
+    );
 }
 
 /// Waits, and empties the queue of notifications meanwhile, which would fill the memory; returns whether there were any.
@@ -303,14 +280,11 @@ fn judge(facts: &Facts, outside: &Outside) -> BTreeSet<u32> {
 }
 
 async fn read_facts(handle: &Handle) -> Result<Facts> {
-    let mut facts = Facts::default();
-    let links: Vec<LinkMessage> =
-        handle.link().get().execute().try_collect().await.map_err(|e| cannot("list the devices", e))?;
-    facts.devices = links.iter().map(device).collect();
-    let others = links.iter().map(super::link::device).filter(|made| names().is_others(&made.name));
+    let mut facts = Facts { devices: link::devices(handle).await?, ..Facts::default() };
+    let others = facts.devices.iter().filter(|made| names().is_others(&made.name));
     facts.of_others = others.filter_map(|made| made.macvlan_on).collect();
     let addresses: Vec<AddressMessage> =
-        handle.address().get().execute().try_collect().await.map_err(|e| cannot("list the addresses", e))?;
+        handle.address().get().execute().try_collect().await.map_err(cannot!("list the addresses"))?;
     facts.on_link.extend(addresses.iter().filter_map(subnet));
     let is_global = |net: &IpNet| matches!(net, IpNet::V6(v6) if !v6.addr().is_unicast_link_local() && !v6.addr().is_loopback());
     facts.global_v6 =
@@ -319,7 +293,7 @@ async fn read_facts(handle: &Handle) -> Result<Facts> {
     let v6 = RouteMessageBuilder::<Ipv6Addr>::new().build();
     for family in [v4, v6] {
         let mut routes = Box::pin(handle.route().get(family).execute());
-        while let Some(route) = routes.try_next().await.map_err(|e| cannot("list the routes", e))? {
+        while let Some(route) = routes.try_next().await.map_err(cannot!("list the routes"))? {
             note(&route, &mut facts);
         }
     }
@@ -331,32 +305,9 @@ async fn read_facts(handle: &Handle) -> Result<Facts> {
     Ok(facts)
 }
 
-fn device(link: &LinkMessage) -> Device {
-    let carrier = link.header.flags.contains(LinkFlags::LowerUp);
-    let mut device =
-        Device { index: link.header.index, name: String::new(), carrier, kind: None, master: None };
-    for attribute in &link.attributes {
-        match attribute {
-            LinkAttribute::IfName(name) => device.name.clone_from(name),
-            LinkAttribute::Controller(master) => device.master = Some(*master),
-            LinkAttribute::LinkInfo(infos) => {
-                device.kind = infos.iter().find_map(|info| match info {
-                    LinkInfo::Kind(kind) => Some(kind.clone()),
-                    _ => None,
-                });
-            }
-            _ => {}
-        }
-    }
-    device
-}
-
 /// Returns the subnet of an address, or that of its peer.
 fn subnet(message: &AddressMessage) -> Option<(u32, IpNet)> {
-    let address = message.attributes.iter().find_map(|a| match a {
-        AddressAttribute::Address(address) => Some(*address),
-        _ => None,
-    })?;
+    let address = *attribute!(message.attributes, AddressAttribute::Address)?;
     Some((message.header.index, IpNet::new(address, message.header.prefix_len).ok()?.trunc()))
 }
 
@@ -364,31 +315,16 @@ fn note(route: &RouteMessage, facts: &mut Facts) {
     if route.header.kind != RouteType::Unicast {
         return;
     }
-    let mut destination = None;
-    let gateway = |attributes: &[RouteAttribute]| {
-        attributes.iter().find_map(|attribute| match attribute {
-            RouteAttribute::Gateway(RouteAddress::Inet(a)) => Some(IpAddr::from(*a)),
-            RouteAttribute::Gateway(RouteAddress::Inet6(a)) => Some(IpAddr::from(*a)),
-            _ => None,
-        })
-    };
-    let (mut oif, mut through_gateway) = (Vec::new(), route.header.destination_prefix_length == 0);
-    let is_gateway = |a: &RouteAttribute| matches!(a, RouteAttribute::Gateway(_) | RouteAttribute::Via(_));
-    for attribute in &route.attributes {
-        match attribute {
-            RouteAttribute::Destination(RouteAddress::Inet(a)) => destination = Some(IpAddr::from(*a)),
-            RouteAttribute::Destination(RouteAddress::Inet6(a)) => destination = Some(IpAddr::from(*a)),
-            RouteAttribute::Oif(index) => oif.push(*index),
-            RouteAttribute::MultiPath(hops) => {
-                oif.extend(hops.iter().map(|hop| hop.interface_index));
-                through_gateway |= hops.iter().any(|hop| hop.attributes.iter().any(is_gateway));
-                let gateways =
-                    hops.iter().filter_map(|hop| Some((hop.interface_index, gateway(&hop.attributes)?)));
-                facts.gateways.extend(gateways);
-            }
-            other => through_gateway |= is_gateway(other),
-        }
-    }
+    let gateway = |attributes: &[RouteAttribute]| rtnl::ip(attribute!(attributes, RouteAttribute::Gateway)?);
+    let hops = attribute!(route.attributes, RouteAttribute::MultiPath).map_or(&[][..], Vec::as_slice);
+    let oif = attribute!(route.attributes, RouteAttribute::Oif).copied().into_iter();
+    let oif: Vec<u32> = oif.chain(hops.iter().map(|hop| hop.interface_index)).collect();
+    let through_gateway = route.header.destination_prefix_length == 0
+        || rtnl::has_gateway(&route.attributes)
+        || hops.iter().any(|hop| rtnl::has_gateway(&hop.attributes));
+    facts
+        .gateways
+        .extend(hops.iter().filter_map(|hop| Some((hop.interface_index, gateway(&hop.attributes)?))));
     facts.gateways.extend(oif.first().copied().zip(gateway(&route.attributes)));
     // Routes of other tables hold for some packets only.
     let stands = !route.header.flags.intersects(RouteFlags::Dead | RouteFlags::Linkdown);
@@ -403,14 +339,10 @@ fn note(route: &RouteMessage, facts: &mut Facts) {
     if through_gateway {
         facts.ways_out.extend(oif);
     } else if let Some(net) =
-        destination.and_then(|a| IpNet::new(a, route.header.destination_prefix_length).ok())
+        rtnl::destination(route).and_then(|a| IpNet::new(a, route.header.destination_prefix_length).ok())
     {
         facts.on_link.extend(oif.into_iter().map(|index| (index, net)));
     }
-}
-
-fn cannot(what: &str, error: impl std::fmt::Display) -> Failure {
-    Failure::failed(format_args!("cannot {what}: {error}"))
 }
 
 #[cfg(test)]
@@ -422,27 +354,17 @@ mod tests {
     const OTHER: u32 = 7;
 
     fn facts(kind: Option<InfoKind>, subnets: &[&str]) -> Facts {
-        let device = |index, name: &str, kind, master| Device {
-            index,
-            name: name.into(),
-            carrier: true,
-            kind,
-            master,
-        };
+        let device = |index, name: &str, kind| Device { index, name: name.into(), kind, ..Device::default() };
         let on_link = |index| move |text: &&str| (index, text.parse::<IpNet>().unwrap());
         let mut facts = Facts {
             devices: vec![
-                device(SERVICE, "eth0", None, None),
-                device(3, "onemac0", Some(InfoKind::MacVlan), None),
-                device(OTHER, "other", kind, None),
+                device(SERVICE, "eth0", None),
+                device(3, "onemac0", Some(InfoKind::MacVlan)),
+                device(OTHER, "other", kind),
             ],
             on_link: ["192.0.2.11/24", "2001:db8::11/64"].iter().map(on_link(SERVICE)).collect(),
             ways_out: [SERVICE].into(),
-            default: PerVersion::default(),
-            link_local: BTreeSet::new(),
-            global_v6: BTreeSet::new(),
-            gateways: BTreeSet::new(),
-            of_others: BTreeSet::new(),
+            ..Facts::default()
         };
         facts.on_link.extend(subnets.iter().map(on_link(OTHER)));
         facts
@@ -504,8 +426,7 @@ mod tests {
     #[test]
     fn a_bridge_is_what_its_ports_are() {
         let mut bridge = facts(Some(InfoKind::Bridge), &["172.17.0.1/16"]);
-        let port =
-            |index, kind| Device { index, name: "port".into(), carrier: true, kind, master: Some(OTHER) };
+        let port = |index, kind| Device { index, kind, master: Some(OTHER), ..Device::default() };
         bridge.devices.push(port(8, Some(InfoKind::Veth)));
         assert!(is_inside(&bridge));
         bridge.devices.push(port(9, None));

@@ -1,11 +1,8 @@
 //! Devices and addresses, over rtnetlink.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::net::IpAddr;
 use std::os::fd::RawFd;
-use std::sync::{Mutex, PoisonError};
-use std::thread;
 use std::time::Duration;
 
 use futures_util::stream::BoxStream;
@@ -14,19 +11,19 @@ use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo,
 };
 use netlink_packet_route::link::{
-    InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, LinkXdp, MacVlanMode,
+    InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, LinkXdp, MacVlanMode, XdpAttached,
 };
 use netlink_packet_route::neighbour::NeighbourFlags;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::errno::Errno;
 use onemac_rules::MacAddr;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
-use rtnetlink::{Handle, LinkMacVlan, LinkUnspec, MulticastGroup, new_connection, new_multicast_connection};
+use rtnetlink::{Handle, LinkMacVlan, LinkUnspec, MulticastGroup, new_multicast_connection};
 
+use parking_lot::Mutex;
 use tokio::runtime;
 
-use super::attached::Attached;
-use super::host_prefix;
+use super::rtnl::{self, attribute, errno, host_prefix, netlink_failure};
 use crate::failure::{Failure, Result};
 use crate::instance::{names, whose};
 
@@ -46,7 +43,7 @@ pub struct Links {
 }
 
 /// State of a network device.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Device {
     /// Index of the device, which survives a rename.
     pub index: u32,
@@ -60,10 +57,24 @@ pub struct Device {
     pub arp: bool,
     /// Largest packet, in bytes.
     pub mtu: u32,
-    /// Index of the device below, if this one is a macvlan.
+    /// Kind of a virtual device.
+    pub kind: Option<InfoKind>,
+    /// Bridge, bond or VRF to which the device belongs.
+    pub master: Option<u32>,
+    /// Index of the device below, and the same if this one is a macvlan.
+    pub lower: Option<u32>,
     pub macvlan_on: Option<u32>,
     /// XDP program attached to the device.
     pub xdp: Option<Attached>,
+}
+
+/// XDP program attached to a device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Attached {
+    /// Whether the program runs in the driver, before there is a socket buffer.
+    pub native: bool,
+    /// Id of the program in the kernel.
+    pub program: u32,
 }
 
 impl Device {
@@ -71,20 +82,16 @@ impl Device {
     pub fn service(self) -> Result<ServiceDevice> {
         let Device { index, name, mac, carrier, mtu, macvlan_on, .. } = self;
         if !self.up {
-            return Err(Failure::failed(format_args!("the device {name} is down: ip link set {name} up")));
+            return Err(failed!("the device {name} is down: ip link set {name} up"));
         }
         if macvlan_on.is_some() {
-            return Err(Failure::failed(format_args!(
+            return Err(failed!(
                 "the device {name} is a macvlan, and the kernel would put the shared device beside it instead of on it, where \
                  the rules do not see its packets: use a veth with a bridge for this container, or run the agent on the machine itself"
-            )));
+            ));
         }
-        match mac {
-            Some(mac) => Ok(ServiceDevice { index, name, mac, carrier, mtu }),
-            None => Err(Failure::failed(format_args!(
-                "the device {name} has no MAC address: it cannot share one"
-            ))),
-        }
+        let mac = mac.ok_or_else(|| failed!("the device {name} has no MAC address: it cannot share one"))?;
+        Ok(ServiceDevice { index, name, mac, carrier, mtu })
     }
 }
 
@@ -106,9 +113,9 @@ pub struct Events(BoxStream<'static, NetlinkMessage<RouteNetlinkMessage>>);
 impl Events {
     /// Subscribes to the notifications.
     pub fn open() -> Result<Self> {
-        let cannot = |e| Failure::failed(format_args!("cannot watch the devices: {e}"));
         let groups = [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
-        let (connection, _, messages) = new_multicast_connection(&groups).map_err(cannot)?;
+        let (connection, _, messages) =
+            new_multicast_connection(&groups).map_err(cannot!("watch the devices"))?;
         tokio::spawn(connection);
         Ok(Events(messages.map(|(message, _)| message).boxed()))
     }
@@ -128,68 +135,45 @@ impl Events {
 }
 
 fn concerns(message: &NetlinkMessage<RouteNetlinkMessage>, of: &[u32], named: &[&str]) -> bool {
+    use RouteNetlinkMessage::{DelAddress, DelLink, NewAddress, NewLink};
     match &message.payload {
-        NetlinkPayload::InnerMessage(
-            RouteNetlinkMessage::NewLink(link) | RouteNetlinkMessage::DelLink(link),
-        ) => {
-            of.contains(&link.header.index)
-                || name_of(link).is_some_and(|name| named.contains(&name.as_str()))
+        NetlinkPayload::InnerMessage(NewLink(link) | DelLink(link)) => {
+            of.contains(&link.header.index) || named.contains(&device(link).name.as_str())
         }
-        NetlinkPayload::InnerMessage(
-            RouteNetlinkMessage::NewAddress(address) | RouteNetlinkMessage::DelAddress(address),
-        ) => of.contains(&address.header.index),
-        NetlinkPayload::Overrun(_) => true,
-        _ => false,
+        NetlinkPayload::InnerMessage(NewAddress(it) | DelAddress(it)) => of.contains(&it.header.index),
+        other => matches!(other, NetlinkPayload::Overrun(_)),
     }
 }
 
-/// Starts a thread with a runtime of its own. The kernel executes a request about devices while it is sent, under a lock that
-/// others may hold for seconds; the agent's loop must not wait for that.
-fn device_thread() -> io::Result<runtime::Handle> {
-    let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-    let handle = runtime.handle().clone();
-    thread::Builder::new().name("devices".into()).spawn(move || {
-        runtime.block_on(std::future::pending::<()>());
-    })?;
-    Ok(handle)
-}
-
-fn connect(runtime: &runtime::Handle) -> io::Result<Handle> {
-    let _inside = runtime.enter();
-    let (connection, handle, _) = new_connection()?;
-    tokio::spawn(connection);
-    Ok(handle)
-}
-
-fn cannot_open(error: io::Error) -> Failure {
-    Failure::failed(format_args!("cannot open a netlink socket: {error}"))
-}
-
 impl Links {
+    /// Starts a thread with a runtime of its own. The kernel executes a request about devices while it is sent, under a lock that
+    /// others may hold for seconds; the agent's loop must not wait for that.
     pub fn open() -> Result<Self> {
-        let runtime = device_thread().map_err(cannot_open)?;
-        let handle = connect(&runtime).map_err(cannot_open)?;
-        Ok(Links { handle: Mutex::new(handle), lists: tokio::sync::Mutex::default(), runtime })
+        let own = crate::runtime::runtime()?;
+        let runtime = own.handle().clone();
+        crate::runtime::thread("devices", move || own.block_on(std::future::pending()))?;
+        let _inside = runtime.enter();
+        Ok(Links { handle: rtnl::connect()?.into(), lists: Default::default(), runtime: runtime.clone() })
     }
 
     /// Opens another connection to the kernel: one that has failed, or has lost an answer, stays broken.
     pub fn reconnect(&self) -> Result<()> {
-        *self.handle.lock().unwrap_or_else(PoisonError::into_inner) =
-            connect(&self.runtime).map_err(cannot_open)?;
+        let _inside = self.runtime.enter();
+        *self.handle.lock() = rtnl::connect()?;
         Ok(())
     }
 
     /// Looks up the service device and checks that it can carry the shared one.
     pub async fn service_device(&self, name: &str) -> Result<ServiceDevice> {
-        let Some(link) = self.find(name).await? else {
-            let all: Vec<_> = self.all().await?.iter().filter_map(name_of).filter(|n| n != "lo").collect();
-            return Err(Failure::failed(format_args!(
+        let Some(device) = self.by_name(name).await? else {
+            let all: Vec<_> = self.all().await?.into_iter().map(|d| d.name).filter(|n| n != "lo").collect();
+            return Err(failed!(
                 "there is no device {name} on this host; `interface` in the definition must name the device \
                  on which clients arrive, and the devices here are {}",
                 all.join(", ")
-            )));
+            ));
         };
-        device(&link).service()
+        device.service()
     }
 
     pub async fn by_index(&self, index: u32) -> Result<Option<Device>> {
@@ -203,7 +187,8 @@ impl Links {
     }
 
     pub async fn by_name(&self, name: &str) -> Result<Option<Device>> {
-        Ok(self.find(name).await?.as_ref().map(device))
+        // All are listed, because asking by name fails if there is none.
+        Ok(self.all().await?.into_iter().find(|device| device.name == name))
     }
 
     /// Returns the device below a macvlan of this name.
@@ -221,12 +206,11 @@ impl Links {
 
     /// Describes in a sentence the other device of this host that holds a shared address.
     pub async fn foreign_holder(&self, vips: &[IpAddr]) -> Result<Option<String>> {
-        let ours = self.find(&names().shared).await?.map(|l| l.header.index);
+        let ours = self.by_name(&names().shared).await?.map(|device| device.index);
         for message in self.addresses(None).await? {
             let Some(address) = address_of(&message).filter(|a| vips.contains(a)) else { continue };
             if Some(message.header.index) != ours {
-                let links = self.all().await?;
-                let device = links.iter().find(|l| l.header.index == message.header.index).and_then(name_of);
+                let device = self.by_index(message.header.index).await?.map(|device| device.name);
                 let device = device.unwrap_or_else(|| format!("number {}", message.header.index));
                 if names().is_others(&device) {
                     let whose = whose(&device);
@@ -255,7 +239,7 @@ impl Links {
 
     /// Whether there is a device of this name.
     pub async fn exists(&self, name: &str) -> Result<bool> {
-        Ok(self.find(name).await?.is_some())
+        Ok(self.by_name(name).await?.is_some())
     }
 
     /// Creates the shared device on top of the service device, down, or takes the one that exists. The second value tells whether
@@ -286,7 +270,7 @@ impl Links {
             netlink_failure(&format!("make the macvlan device {name} on {service}"), &e, &advice)
         })?;
         let made = self.by_name(name).await?;
-        let made = made.ok_or_else(|| Failure::failed(format_args!("{name} was made and is not there")))?;
+        let made = made.ok_or_else(|| failed!("{name} was made and is not there"))?;
         Ok((made, true))
     }
 
@@ -320,7 +304,7 @@ impl Links {
 
     /// Returns the devices that have an XDP program.
     pub async fn with_xdp(&self) -> Result<Vec<Device>> {
-        Ok(self.all().await?.iter().map(device).filter(|device| device.xdp.is_some()).collect())
+        Ok(self.all().await?.into_iter().filter(|device| device.xdp.is_some()).collect())
     }
 
     /// Makes the shared addresses, and only them, the addresses of the device; returns a description of each change. The kernel
@@ -332,21 +316,13 @@ impl Links {
         for message in self.addresses(Some(index)).await? {
             let Some(address) = address_of(&message) else { continue };
             let whole = message.header.prefix_len == host_prefix(&address);
-            if wanted.contains(&address) && whole && !is_refused(&message) {
+            // The kernel refuses an address that another machine was found to have.
+            let is_refused = message.header.flags.contains(AddressHeaderFlags::Dadfailed);
+            if wanted.contains(&address) && whole && !is_refused {
                 there.insert(address);
                 continue;
             }
-            match self.handle().address().del(message).execute().await {
-                // The address is gone already.
-                Err(error) if errno(&error) == Errno::EADDRNOTAVAIL => {}
-                other => other.map_err(|e| {
-                    netlink_failure(
-                        &format!("remove {address} from {name}"),
-                        &e,
-                        "remove it with ip addr del",
-                    )
-                })?,
-            }
+            self.delete(name, address, message).await?;
             changed.push(format!("{address} was on {name} and should not be"));
         }
         for address in wanted.difference(&there) {
@@ -372,28 +348,22 @@ impl Links {
         }
         if address.is_ipv6() {
             message.header.flags = AddressHeaderFlags::Nodad;
-            message
-                .attributes
-                .push(AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute));
+            let flags = AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute);
             let mut lifetime = CacheInfo::default();
             (lifetime.ifa_preferred, lifetime.ifa_valid) = (0, FOREVER);
-            message.attributes.push(AddressAttribute::CacheInfo(lifetime));
+            message.attributes.extend([flags, AddressAttribute::CacheInfo(lifetime)]);
         }
-        let added = match request.execute().await {
-            Err(error) if errno(&error) == Errno::EEXIST => Ok(()),
-            other => other,
+        let advice = match address {
+            IpAddr::V6(_) => "is IPv6 disabled (net.ipv6.conf.all.disable_ipv6)?",
+            _ if address.is_multicast() => {
+                "the kernel may be in as many groups as net.ipv4.igmp_max_memberships says"
+            }
+            _ => "see ip addr",
         };
-        added.map_err(|e| {
-            let advice = "is IPv6 disabled (net.ipv6.conf.all.disable_ipv6)?";
-            let advice = match address {
-                IpAddr::V6(_) => advice,
-                IpAddr::V4(v4) if v4.is_multicast() => {
-                    "the kernel may be in as many groups as net.ipv4.igmp_max_memberships says"
-                }
-                IpAddr::V4(_) => "see ip addr",
-            };
-            netlink_failure(&format!("add {address} to {name}"), &e, advice)
-        })
+        match request.execute().await {
+            Err(error) if errno(&error) == Errno::EEXIST => Ok(()),
+            added => added.map_err(|e| netlink_failure(&format!("add {address} to {name}"), &e, advice)),
+        }
     }
 
     /// Removes an address; returns whether the device had it.
@@ -403,11 +373,19 @@ impl Links {
         let Some(message) = held.into_iter().find(|m| address_of(m) == Some(address)) else {
             return Ok(false);
         };
-        let removed = self.handle().address().del(message).execute().await;
-        let advice = "remove it with ip addr del";
-        removed
-            .map(|()| true)
-            .map_err(|e| netlink_failure(&format!("remove {address} from {name}"), &e, advice))
+        self.delete(name, address, message).await.map(|()| true)
+    }
+
+    /// Removes an address of a list, unless it has gone since.
+    async fn delete(&self, name: &str, address: IpAddr, message: AddressMessage) -> Result<()> {
+        match self.handle().address().del(message).execute().await {
+            Err(e) if errno(&e) != Errno::EADDRNOTAVAIL => Err(netlink_failure(
+                &format!("remove {address} from {name}"),
+                &e,
+                "remove it with ip addr del",
+            )),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the addresses of a device from which it speaks: neither shared, nor of the link alone, nor given up.
@@ -423,7 +401,8 @@ impl Links {
     /// Lists every address of this host with its device.
     pub async fn held_addresses(&self) -> Result<Vec<(IpAddr, String)>> {
         let links = self.all().await?;
-        let name = |index| links.iter().find(|l| l.header.index == index).and_then(name_of);
+        let name =
+            |index| links.iter().find(|device| device.index == index).map(|device| device.name.clone());
         let held = self.addresses(None).await?;
         let held = held.iter().filter_map(|m| Some((address_of(m)?, name(m.header.index)?)));
         Ok(held.collect())
@@ -431,15 +410,15 @@ impl Links {
 
     /// Returns the present connection to the kernel; [`Self::reconnect`] replaces it.
     pub fn handle(&self) -> Handle {
-        self.handle.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.handle.lock().clone()
     }
 
     /// Fails if a device of this name exists that onemac did not make.
     pub async fn refuse_foreign_device(&self, name: &str) -> Result<()> {
-        match self.find(name).await? {
-            Some(link) if !is_macvlan(&link) => Err(Failure::failed(format_args!(
+        match self.by_name(name).await? {
+            Some(device) if device.kind != Some(InfoKind::MacVlan) => Err(failed!(
                 "there is a device {name} that onemac did not make (it is no macvlan): rename or remove it"
-            ))),
+            )),
             _ => Ok(()),
         }
     }
@@ -447,29 +426,26 @@ impl Links {
     /// Returns the name of the device that another instance has made on this one.
     pub async fn other_instance(&self, index: u32) -> Result<Option<String>> {
         let is_it = |made: &Device| made.macvlan_on == Some(index) && names().is_others(&made.name);
-        Ok(self.all().await?.iter().map(device).find(is_it).map(|made| made.name))
+        Ok(self.all().await?.into_iter().find(is_it).map(|made| made.name))
     }
 
     /// Fails if another instance serves on this device.
     pub async fn refuse_other_instance(&self, on: &ServiceDevice) -> Result<()> {
         let Some(other) = self.other_instance(on.index).await? else { return Ok(()) };
-        Err(Failure::failed(format_args!(
+        Err(failed!(
             "{} has an agent already: put the addresses of one device into one definition, or name another `interface`; {}",
             on.name,
             whose(&other)
-        )))
+        ))
     }
 
     /// Removes the shared device if onemac made it; returns whether it did.
     pub async fn remove(&self, name: &str) -> Result<bool> {
-        let Some(link) = self.find(name).await?.filter(is_macvlan) else { return Ok(false) };
-        self.leave_groups(link.header.index).await?;
-        self.handle()
-            .link()
-            .del(link.header.index)
-            .execute()
-            .await
-            .map_err(|e| netlink_failure(&format!("remove {name}"), &e, "remove it with ip link del"))?;
+        let found = self.by_name(name).await?.filter(|device| device.kind == Some(InfoKind::MacVlan));
+        let Some(Device { index, .. }) = found else { return Ok(false) };
+        self.leave_groups(index).await?;
+        let removed = self.handle().link().del(index).execute().await;
+        removed.map_err(|e| netlink_failure(&format!("remove {name}"), &e, "remove it with ip link del"))?;
         Ok(true)
     }
 
@@ -494,15 +470,9 @@ impl Links {
         self.lists.lock().await
     }
 
-    async fn find(&self, name: &str) -> Result<Option<LinkMessage>> {
-        // All are listed, because asking by name fails if there is none.
-        Ok(self.all().await?.into_iter().find(|l| name_of(l).as_deref() == Some(name)))
-    }
-
-    pub(super) async fn all(&self) -> Result<Vec<LinkMessage>> {
+    pub(super) async fn all(&self) -> Result<Vec<Device>> {
         let _alone = self.alone().await;
-        let links = self.handle().link().get().execute().try_collect().await;
-        links.map_err(|e| netlink_failure("list the devices", &e, "see ip link"))
+        devices(&self.handle()).await
     }
 
     async fn addresses(&self, index: Option<u32>) -> Result<Vec<AddressMessage>> {
@@ -516,87 +486,39 @@ impl Links {
     }
 }
 
-fn has_carrier(link: &LinkMessage) -> bool {
-    link.header.flags.contains(LinkFlags::Up | LinkFlags::LowerUp)
-}
-
-fn name_of(link: &LinkMessage) -> Option<String> {
-    link.attributes.iter().find_map(|a| match a {
-        LinkAttribute::IfName(name) => Some(name.clone()),
-        _ => None,
-    })
+/// Lists all devices.
+pub(super) async fn devices(handle: &Handle) -> Result<Vec<Device>> {
+    let links = handle.link().get().execute().map_ok(|link| device(&link)).try_collect().await;
+    links.map_err(|e| netlink_failure("list the devices", &e, "see ip link"))
 }
 
 fn address_of(message: &AddressMessage) -> Option<IpAddr> {
     let known = matches!(message.header.family, AddressFamily::Inet | AddressFamily::Inet6);
-    let local = message.attributes.iter().find_map(|a| match a {
-        AddressAttribute::Local(address) => Some(*address),
-        _ => None,
-    });
-    let peer = message.attributes.iter().find_map(|a| match a {
-        AddressAttribute::Address(address) => Some(*address),
-        _ => None,
-    });
-    local.or(peer).filter(|_| known)
+    let local = attribute!(message.attributes, AddressAttribute::Local);
+    local.or(attribute!(message.attributes, AddressAttribute::Address)).filter(|_| known).copied()
 }
 
-fn is_macvlan(link: &LinkMessage) -> bool {
-    link.attributes.iter().any(|a| match a {
-        LinkAttribute::LinkInfo(infos) => {
-            infos.iter().any(|i| matches!(i, LinkInfo::Kind(InfoKind::MacVlan)))
-        }
-        _ => false,
-    })
-}
-
-pub(super) fn device(link: &LinkMessage) -> Device {
-    let flags = link.header.flags;
-    let mut device = Device {
-        index: link.header.index,
-        name: name_of(link).unwrap_or_default(),
-        mac: None,
+fn device(LinkMessage { header, attributes, .. }: &LinkMessage) -> Device {
+    let flags = header.flags;
+    let mac = attribute!(attributes, LinkAttribute::Address).and_then(|bytes| bytes[..].try_into().ok());
+    let kind = attribute!(attributes, LinkAttribute::LinkInfo).and_then(|it| attribute!(it, LinkInfo::Kind));
+    let lower = attribute!(attributes, LinkAttribute::Link).copied();
+    let xdp = attribute!(attributes, LinkAttribute::Xdp).map_or(&[][..], Vec::as_slice);
+    let native = xdp.contains(&LinkXdp::Attached(XdpAttached::Driver));
+    Device {
+        index: header.index,
+        name: attribute!(attributes, LinkAttribute::IfName).cloned().unwrap_or_default(),
+        mac: mac.filter(|mac| *mac != [0; 6] && !flags.contains(LinkFlags::Loopback)).map(MacAddr),
         up: flags.contains(LinkFlags::Up),
-        carrier: has_carrier(link),
+        carrier: flags.contains(LinkFlags::Up | LinkFlags::LowerUp),
         arp: !flags.contains(LinkFlags::Noarp),
-        mtu: 0,
-        macvlan_on: None,
-        xdp: None,
-    };
-    let mut lower = None;
-    for attribute in &link.attributes {
-        match attribute {
-            LinkAttribute::Address(bytes) => {
-                device.mac = <[u8; 6]>::try_from(bytes.as_slice()).ok().map(MacAddr);
-            }
-            LinkAttribute::Mtu(mtu) => device.mtu = *mtu,
-            LinkAttribute::Xdp(xdp) => device.xdp = Attached::of(xdp),
-            LinkAttribute::Link(index) => lower = Some(*index),
-            _ => {}
-        }
+        mtu: attribute!(attributes, LinkAttribute::Mtu).copied().unwrap_or(0),
+        kind: kind.cloned(),
+        master: attribute!(attributes, LinkAttribute::Controller).copied(),
+        lower,
+        macvlan_on: lower.filter(|_| kind == Some(&InfoKind::MacVlan)),
+        xdp: attribute!(xdp, LinkXdp::ProgId).map(|&program| Attached { native, program }),
     }
-    device.mac = device.mac.filter(|mac| mac.0 != [0; 6] && !flags.contains(LinkFlags::Loopback));
-    device.macvlan_on = lower.filter(|_| is_macvlan(link));
-    device
-}
-
-/// Whether the kernel refuses an address because another machine was found to have it.
-fn is_refused(message: &AddressMessage) -> bool {
-    message.header.flags.contains(AddressHeaderFlags::Dadfailed)
-}
-
-pub fn errno(error: &rtnetlink::Error) -> Errno {
-    match error {
-        rtnetlink::Error::NetlinkError(message) => Errno::from_raw(-message.raw_code()),
-        _ => Errno::UnknownErrno,
-    }
-}
-
-pub fn netlink_failure(what: &str, error: &rtnetlink::Error, advice: &str) -> Failure {
-    let advice = match errno(error) {
-        Errno::EPERM | Errno::EACCES => "this needs root, or CAP_NET_ADMIN and CAP_NET_RAW",
-        _ => advice,
-    };
-    Failure::failed(format_args!("cannot {what}: {error}; {advice}"))
 }
 
 #[cfg(test)]
@@ -606,9 +528,9 @@ mod tests {
     #[tokio::test]
     async fn a_connection_that_has_failed_is_replaced() {
         let links = Links::open().unwrap();
-        let (connection, handle, _) = new_connection().unwrap();
+        let (connection, handle, _) = rtnetlink::new_connection().unwrap();
         drop(connection);
-        *links.handle.lock().unwrap() = handle;
+        *links.handle.lock() = handle;
         assert!(links.by_name("lo").await.is_err());
         links.reconnect().unwrap();
         assert!(links.by_name("lo").await.unwrap().is_some());

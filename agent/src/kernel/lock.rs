@@ -57,10 +57,7 @@ impl Lock {
 
     fn take_in(directory: &Path, name: &str, taken: &str) -> Result<Self> {
         let cannot = |e: io::Error| {
-            Failure::failed(format_args!(
-                "cannot take the agent's lock in {}: {e}; run onemac as root",
-                directory.display()
-            ))
+            failed!("cannot take the agent's lock in {}: {e}; run onemac as root", directory.display())
         };
         match DirBuilder::new().mode(0o700).create(directory) {
             Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(cannot(e)),
@@ -69,10 +66,10 @@ impl Lock {
         let found = fs::symlink_metadata(directory).map_err(cannot)?;
         let me = nix::unistd::geteuid().as_raw();
         if !found.is_dir() || (found.uid() != 0 && found.uid() != me) || found.mode() & 0o022 != 0 {
-            return Err(Failure::failed(format_args!(
+            return Err(failed!(
                 "{} is not a directory that only root can write to: remove it and start the agent again",
                 directory.display()
-            )));
+            ));
         }
         let path = directory.join(name);
         let mut options = OpenOptions::new();
@@ -115,7 +112,8 @@ mod tests {
 
     #[test]
     fn is_held_by_one_and_refuses_a_directory_that_others_can_write_to() {
-        let directory = std::env::temp_dir().join(format!("onemac-lock-{}", std::process::id()));
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path().join("locks");
         let held = Lock::take_in(&directory, "it", "another has it").unwrap();
         let refused = Lock::take_in(&directory, "it", "another has it").err().unwrap().to_string();
         assert!(refused.contains("another has it"), "{refused}");
@@ -125,6 +123,5 @@ mod tests {
         fs::set_permissions(&directory, fs::Permissions::from_mode(0o777)).unwrap();
         let refused = Lock::take_in(&directory, "it", "another has it").err().unwrap().to_string();
         assert!(refused.contains("only root"), "{refused}");
-        fs::remove_dir_all(&directory).unwrap();
     }
 }

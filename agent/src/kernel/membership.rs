@@ -6,7 +6,6 @@
 //! agent sends reports too, now and then: a switch that knows only one member would send to that one alone.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
@@ -48,7 +47,7 @@ impl Membership {
         let asked = asked_groups(&wanted.vips);
         let of_mld = (!asked.is_empty()).then(|| listener_frame(service.mac.0, &asked));
         for frame in of_igmp.into_iter().chain(of_mld) {
-            if let Err(error) = send(service.index, &frame) {
+            if let Err(error) = PacketSocket::open(service.index, 0).and_then(|wire| wire.send(&frame)) {
                 tracing::debug!("cannot report this host as a member of its groups: {error}");
             }
         }
@@ -58,17 +57,10 @@ impl Membership {
 /// Groups to which neighbours send their solicitations (RFC 4291, 2.7.1).
 fn asked_groups(vips: &[IpAddr]) -> BTreeSet<Ipv6Addr> {
     let group = |vip: &IpAddr| match vip {
-        IpAddr::V6(vip) => {
-            let [.., high, low] = vip.segments();
-            Some(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | high & 0xff, low))
-        }
+        IpAddr::V6(vip) => Some(super::discovery::solicited_node(*vip)),
         IpAddr::V4(_) => None,
     };
     vips.iter().filter_map(group).collect()
-}
-
-fn send(index: u32, frame: &[u8]) -> io::Result<()> {
-    PacketSocket::open_for(index, 0, &[])?.send(frame)
 }
 
 /// Builds a membership report of IGMP version 2, which routers and switches of version 3 understand too (RFC 2236, 2; RFC 2113

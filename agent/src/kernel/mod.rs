@@ -4,7 +4,7 @@
 //! [`netfilter`] has a thread of its own for the rules; [`link`] makes the device, [`sysctl`] the settings; [`conflict`] asks on
 //! the wire whether another machine has the addresses. One function of `packet_path` creates all of this and repairs it.
 
-mod attached;
+pub mod addresses;
 pub mod conflict;
 pub mod conntrack;
 mod cut;
@@ -24,6 +24,7 @@ pub mod packet;
 pub mod packet_filter;
 mod packet_path;
 mod reverse_path;
+pub mod rtnl;
 pub mod sysctl;
 pub mod trial;
 mod way_back;
@@ -32,11 +33,11 @@ pub mod xdp;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use onemac_core::node::Sources;
 use onemac_core::sight::IpVersion;
 use onemac_rules::{Gateway, Wanted, shared_device_mac};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use self::gate::Gate;
@@ -47,6 +48,7 @@ pub use self::own_programs::{HERE_TABLE, TABLE as PROGRAMS_TABLE};
 use self::packet_path::PacketPath;
 pub use self::packet_path::{IPV6_MTU, PathState};
 use self::reverse_path::ReversePath;
+pub use self::rtnl::host_prefix;
 use self::way_back::WayBack;
 use crate::failure::{Failure, Result};
 use crate::instance::{has_others, names};
@@ -54,16 +56,16 @@ use crate::warnings::Warnings;
 
 /// Devices, rules and settings that an agent has made in the kernel.
 pub struct Kernel {
-    links: Links,
+    pub links: Links,
     pub netfilter: Netfilter,
     sysctls: Mutex<sysctl::Changed>,
     gate: Gate,
-    xdp: xdp::Front,
+    pub xdp: xdp::Front,
     path: tokio::sync::Mutex<PacketPath>,
     /// Devices and addresses to which an inside device must have no connection.
     outside: watch::Sender<inside::Outside>,
     reverse_path: ReversePath,
-    way_back: WayBack,
+    pub way_back: WayBack,
     /// Whether the service device does not take the IPv6 of a shared address.
     lacks_ipv6: AtomicBool,
     pub warnings: Warnings,
@@ -241,22 +243,6 @@ impl Kernel {
             }
     }
 
-    /// Takes the routers that answer other hosts and not this one. If the kernel gets no answer either, and no other router is left,
-    /// this host fails the clients behind them.
-    pub fn doubt(&self, device: u32, routers: Vec<IpAddr>) {
-        self.way_back.doubt(&self.links, device, routers);
-    }
-
-    /// Returns the routers on the service wire to which this host sends answers.
-    pub fn next_hops(&self) -> Vec<IpAddr> {
-        self.way_back.next_hops()
-    }
-
-    /// Returns the handle on the devices of this host.
-    pub fn links(&self) -> &Links {
-        &self.links
-    }
-
     /// Service device as the last check found it.
     pub async fn service_device(&self) -> ServiceDevice {
         self.path.lock().await.service.clone()
@@ -287,18 +273,6 @@ impl Kernel {
         Ok(())
     }
 
-    /// Leaves this host's own programs to the kernel, until the next check.
-    pub async fn forget_ways_out(&self) {
-        if let Err(error) = self.links.forget_ways_out(&[]).await {
-            tracing::warn!("{error}");
-        }
-    }
-
-    /// Returns the mode and the counter of the XDP program.
-    pub fn xdp(&self) -> xdp::Told {
-        self.xdp.tell()
-    }
-
     /// Removes everything, the device before the rules; returns the failures.
     pub async fn tear_down(&self) -> Vec<Failure> {
         let service = {
@@ -319,7 +293,7 @@ impl Kernel {
             Ok(()) => self.netfilter.remove().await,
             Err(_) => Ok(()),
         };
-        let sysctls = self.sysctls.lock().unwrap_or_else(PoisonError::into_inner).restore();
+        let sysctls = self.sysctls.lock().restore();
         [ways_out, device, rules, sysctls].into_iter().filter_map(std::result::Result::err).collect()
     }
 }
@@ -360,9 +334,4 @@ pub async fn clean(run_dir: &Path, warnings: &Warnings) -> Result<Cleaned> {
     let settings = if has_others() { Vec::new() } else { sysctls.paths() };
     sysctls.restore()?;
     Ok(Cleaned { device, rules, settings })
-}
-
-/// Returns the prefix length of a single address.
-pub fn host_prefix(address: &IpAddr) -> u8 {
-    if address.is_ipv4() { 32 } else { 128 }
 }

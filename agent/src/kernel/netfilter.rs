@@ -12,7 +12,6 @@ use std::net::IpAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
-use std::thread;
 
 use mnl::{Bus, Socket};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
@@ -125,16 +124,15 @@ impl Netfilter {
         let (requests, inbox) = mpsc::channel();
         let (done, installed) = oneshot::channel();
         let to_itself = requests.clone();
-        let spawned = thread::Builder::new().name("netfilter".into()).spawn(move || {
+        crate::runtime::thread("netfilter", move || {
             let (mut state, leftover) = match State::open(wanted, take_over, shared, sieve, to_itself) {
                 Ok(opened) => opened,
                 Err(error) => return drop(done.send(Err(error))),
             };
-            if done.send(Ok((leftover, state.keeper()))).is_ok() {
+            if done.send(Ok((leftover, state.lease.clone()))).is_ok() {
                 state.serve(&inbox, &committed);
             }
-        });
-        spawned.map_err(|e| Failure::failed(format_args!("cannot start the netfilter thread: {e}")))?;
+        })?;
         let (leftover, lease) = installed.await.map_err(|_| thread_gone())?.map_err(Failure::failed)?;
         watch(requests.clone(), news);
         Ok((Netfilter { requests, lease, turned, renewed, foreign }, leftover, commits))
@@ -263,16 +261,13 @@ fn watch(requests: mpsc::Sender<Request>, news: Arc<AtomicBool>) {
             }
         }
     };
-    let spawned = thread::Builder::new().name("netfilter-watch".into()).spawn(move || {
-        if let Err(error) = watcher() {
-            tracing::warn!(
-                "cannot watch for changes to the rules, so the agent checks them once a second only: {error}"
-            );
-        }
-    });
-    if let Err(error) = spawned {
-        tracing::warn!("cannot start the thread that watches the rules: {error}");
-    }
+    let warn = |error: &dyn std::fmt::Display| {
+        tracing::warn!(
+            "cannot watch for changes to the rules, so the agent checks them once a second only: {error}"
+        );
+    };
+    let watch = move || watcher().unwrap_or_else(|error| warn(&error));
+    crate::runtime::thread("netfilter-watch", watch).map_or_else(|error| warn(&error), drop);
 }
 
 /// Queues a check of the rules; false when the thread has ended. One check covers all earlier commits.

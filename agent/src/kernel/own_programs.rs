@@ -5,18 +5,15 @@
 use std::net::IpAddr;
 
 use futures_util::TryStreamExt;
-use netlink_packet_route::AddressFamily;
-use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
-use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
-};
+use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
+use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteScope, RouteType};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use onemac_rules::{CHECKS_GROUP, HERE, MacAddr};
-use rtnetlink::{IpVersion, RouteMessageBuilder};
+use rtnetlink::IpVersion;
 
-use super::host_prefix;
-use super::link::{Links, ServiceDevice, netlink_failure};
+use super::link::{Links, ServiceDevice};
 use super::lock::Lock;
+use super::rtnl::{self, OURS, attribute, family, netlink_failure, route_to};
 use crate::failure::{Failure, Result};
 use crate::instance::{has_others, names};
 
@@ -29,8 +26,6 @@ pub const TABLE: u32 = 7947;
 pub const HERE_TABLE: u32 = 7948;
 /// The kernel's table of the host's own addresses (linux/rtnetlink.h).
 const LOCAL: u32 = 255;
-/// Protocol of our routes and rules. systemd-networkd removes those of any other whenever it starts.
-const OURS: RouteProtocol = RouteProtocol::Kernel;
 
 impl Links {
     /// Leads this host's own programs to the shared addresses by the service device, where it has an address of its own.
@@ -45,7 +40,7 @@ impl Links {
             let Some(own) = own.iter().find(|own| own.is_ipv4() == vip.is_ipv4()) else { continue };
             let [wanted, here] = ways(*vip, *own, on.index)?;
             let asked: Vec<RouteMessage> =
-                self.handle().route().get(to(*vip)?).execute().try_collect().await.unwrap_or_default();
+                self.handle().route().get(route_to(*vip)?).execute().try_collect().await.unwrap_or_default();
             let leads =
                 |a: &RouteAttribute| matches!(a, RouteAttribute::Oif(_) | RouteAttribute::PrefSource(_));
             let stands = |route: &RouteMessage| {
@@ -56,9 +51,9 @@ impl Links {
             }
             // No host answers neighbour requests of this one where it owns its own slice.
             let neighbour = self.handle().neighbours().add(on.index, *vip).link_layer_address(&cluster_mac.0);
-            neighbour.replace().execute().await.map_err(|e| failure(&e))?;
+            neighbour.replace().execute().await.map_err(failure)?;
             for way in [here, wanted] {
-                self.handle().route().add(way).replace().execute().await.map_err(|e| failure(&e))?;
+                self.handle().route().add(way).replace().execute().await.map_err(failure)?;
             }
             self.put_first(vip.is_ipv4()).await?;
         }
@@ -82,18 +77,14 @@ impl Links {
                 let _alone = self.alone().await;
                 self.handle().route().get(all).execute().try_collect::<Vec<_>>().await
             };
-            for route in routes.map_err(|e| failure(&e))? {
+            for route in routes.map_err(failure)? {
                 let Some((vip, device)) = is_ours(&route).filter(|(vip, _)| !kept.contains(vip)) else {
                     continue;
                 };
-                self.handle().route().del(route).execute().await.map_err(|e| failure(&e))?;
+                self.handle().route().del(route).execute().await.map_err(failure)?;
                 let mut neighbour = NeighbourMessage::default();
                 (neighbour.header.family, neighbour.header.ifindex) = (family(is_ipv4), device);
-                let address = match vip {
-                    IpAddr::V4(v4) => NeighbourAddress::Inet(v4),
-                    IpAddr::V6(v6) => NeighbourAddress::Inet6(v6),
-                };
-                neighbour.attributes.push(NeighbourAttribute::Destination(address));
+                neighbour.attributes.push(NeighbourAttribute::Destination(vip.into()));
                 let _ = self.handle().neighbours().del(neighbour).execute().await;
             }
         }
@@ -108,7 +99,7 @@ impl Links {
         let version = if is_ipv4 { IpVersion::V4 } else { IpVersion::V6 };
         let rules: Vec<RuleMessage> = {
             let _alone = self.alone().await;
-            self.handle().rule().get(version).execute().try_collect().await.map_err(|e| failure(&e))?
+            self.handle().rule().get(version).execute().try_collect().await.map_err(failure)?
         };
         let [marked, out] = ours(is_ipv4);
         // The kernel lists no priority where it is 0.
@@ -125,17 +116,17 @@ impl Links {
         // Other programs may have added the kernel's rule again, with another protocol.
         let plain: Vec<&RuleMessage> = rules.iter().filter(|rule| is_plain(rule)).collect();
         for rule in rules.iter().filter(|rule| has(rule, &marked) || has(rule, &out)) {
-            self.handle().rule().del(rule.clone()).execute().await.map_err(|e| failure(&e))?;
+            self.handle().rule().del(rule.clone()).execute().await.map_err(failure)?;
         }
         let again = (!plain.is_empty()).then(|| rule(is_ipv4, LOCAL, []));
         for rule in [marked, out].into_iter().chain(again) {
             let mut request = self.handle().rule().add();
             *request.message_mut() = rule;
             // Without `replace` the kernel refuses a second rule of the same kind.
-            request.replace().execute().await.map_err(|e| failure(&e))?;
+            request.replace().execute().await.map_err(failure)?;
         }
         for rule in plain {
-            self.handle().rule().del(rule.clone()).execute().await.map_err(|e| failure(&e))?;
+            self.handle().rule().del(rule.clone()).execute().await.map_err(failure)?;
         }
         Ok(())
     }
@@ -172,53 +163,28 @@ fn rule<const N: usize>(is_ipv4: bool, table: u32, selects: [RuleAttribute; N]) 
     rule
 }
 
-fn family(is_ipv4: bool) -> AddressFamily {
-    if is_ipv4 { AddressFamily::Inet } else { AddressFamily::Inet6 }
-}
-
-fn to(vip: IpAddr) -> Result<RouteMessage> {
-    let to = RouteMessageBuilder::<IpAddr>::new().destination_prefix(vip, host_prefix(&vip));
-    Ok(to.map_err(|e| Failure::failed(e.to_string()))?.build())
-}
-
 /// The way out to a shared address, and the one to this host.
 fn ways(vip: IpAddr, own: IpAddr, device: u32) -> Result<[RouteMessage; 2]> {
-    let (mut route, mut here) = (to(vip)?, to(vip)?);
+    let (mut route, mut here) = (route_to(vip)?, route_to(vip)?);
     (route.header.scope, route.header.protocol) = (RouteScope::Link, OURS);
     (here.header.scope, here.header.protocol, here.header.kind) = (RouteScope::Host, OURS, RouteType::Local);
     here.attributes.extend([RouteAttribute::Table(HERE_TABLE), RouteAttribute::Oif(device)]);
-    let source = match own {
-        IpAddr::V4(v4) => RouteAddress::Inet(v4),
-        IpAddr::V6(v6) => RouteAddress::Inet6(v6),
-    };
     route.attributes.extend([
         RouteAttribute::Table(TABLE),
         RouteAttribute::Oif(device),
-        RouteAttribute::PrefSource(source),
+        RouteAttribute::PrefSource(own.into()),
     ]);
     Ok([route, here])
 }
 
 /// The shared address and the device of one of our ways.
 fn is_ours(route: &RouteMessage) -> Option<(IpAddr, u32)> {
-    let attributes = &route.attributes;
-    let vip = attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(RouteAddress::Inet(v4)) => Some(IpAddr::V4(*v4)),
-        RouteAttribute::Destination(RouteAddress::Inet6(v6)) => Some(IpAddr::V6(*v6)),
-        _ => None,
-    })?;
-    let device = attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Oif(device) => Some(*device),
-        _ => None,
-    })?;
-    let is_there = |table| attributes.contains(&RouteAttribute::Table(table));
+    let (vip, device) = (rtnl::destination(route)?, *attribute!(route.attributes, RouteAttribute::Oif)?);
+    let is_there = |table| route.attributes.contains(&RouteAttribute::Table(table));
     (is_there(TABLE) || is_there(HERE_TABLE)).then_some((vip, device))
 }
 
-fn failure(error: &rtnetlink::Error) -> Failure {
-    netlink_failure(
-        "lead this host's own programs to the shared addresses",
-        error,
-        "see ip rule, ip route show table 7947",
-    )
+fn failure(error: rtnetlink::Error) -> Failure {
+    let what = "lead this host's own programs to the shared addresses";
+    netlink_failure(what, &error, "see ip rule, ip route show table 7947")
 }

@@ -44,14 +44,10 @@ impl PacketSocket {
         self.socket.as_raw_fd()
     }
 
-    pub fn index(&self) -> u32 {
-        self.index
-    }
-
-    /// Whether the device has gone down since the socket was opened. The socket receives again when the same device comes up;
-    /// never from a device that was removed and created again, even with the same index.
-    pub fn went_down(&self) -> bool {
-        self.went_down.load(Ordering::Relaxed)
+    /// Whether the socket is on this device, and that has not gone down since. The socket receives again when the same device
+    /// comes up; never from a device that was removed and created again, even with the same index.
+    pub fn is_on(&self, index: u32) -> bool {
+        self.index == index && !self.went_down.load(Ordering::Relaxed)
     }
 
     /// Sends a frame unchanged, without waiting for room.
@@ -124,16 +120,9 @@ impl Drop for Closing {
 /// than 4.20 still copies.
 fn ignore_outgoing(socket: &Socket) {
     let (level, option, on) = (nix::libc::SOL_PACKET, nix::libc::PACKET_IGNORE_OUTGOING, 1i32);
+    let size = size_of_val(&on) as u32;
     // SAFETY: `on` is an initialised integer, lives through the call, and the length is its size.
-    unsafe {
-        nix::libc::setsockopt(
-            socket.as_raw_fd(),
-            level,
-            option,
-            (&raw const on).cast(),
-            size_of_val(&on) as u32,
-        );
-    }
+    unsafe { nix::libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const on).cast(), size) };
 }
 
 fn link_address(index: u32, protocol: u16) -> LinkAddr {

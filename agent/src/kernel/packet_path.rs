@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use onemac_core::node::Sources;
@@ -22,8 +22,9 @@ use super::membership::Membership;
 use super::{Kernel, sysctl};
 use crate::director::neighbours;
 use crate::events::{Kind, News};
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::instance::names;
+use crate::messages::Problem;
 
 /// Interval of full checks. They are needed besides the notifications: the kernel sends none for changed settings, and some may
 /// be lost.
@@ -136,7 +137,7 @@ impl Kernel {
             gateway: side(&gateway),
         };
         if path.based.as_ref() != Some(&base) {
-            self.rename_settings(path, &service.name)?;
+            self.sysctls.lock().rename(&path.wanted.device, &service.name)?;
             (path.wanted.device, path.wanted.device_mac) = (service.name.clone(), service.mac);
             // Unknown until the rules stand again.
             path.based = None;
@@ -152,7 +153,7 @@ impl Kernel {
         } else if !std::mem::take(&mut path.replaced)
             && let Some(why) = self.netfilter.check().await?.refused
         {
-            return Err(Failure::failed(format_args!("the rules do not stand: {why}")));
+            return Err(failed!("the rules do not stand: {why}"));
         }
         path.service = service;
         // Even without a program to attach, the agent looks once for one of an earlier agent.
@@ -176,7 +177,8 @@ impl Kernel {
         }
         for Made { name, device, mtu, .. } in &all {
             if !device.arp || device.mtu != *mtu {
-                repairs.push(format!("{name} had MTU {} and ARP {}", device.mtu, on_or_off(device.arp)));
+                let arp = if device.arp { "on" } else { "off" };
+                repairs.push(format!("{name} had MTU {} and ARP {arp}", device.mtu));
                 // The MTU comes first: a device too small for IPv6 has no settings of IPv6 either.
                 self.links.fit(name, device.index, *mtu).await?;
             }
@@ -184,7 +186,7 @@ impl Kernel {
         let (of_shared, mut of_service) = settings(&path.wanted, takes_v6);
         of_service.extend(forwarding(&path.wanted).await?);
         {
-            let mut sysctls = self.sysctls.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut sysctls = self.sysctls.lock();
             repairs.extend(sysctls.make_way(&of_shared)?);
             repairs.extend(sysctls.apply(&of_service)?);
         }
@@ -206,29 +208,25 @@ impl Kernel {
         }
         path.membership.report(&path.wanted, &path.service);
         // Without these ways, this host's own programs ask this host; clients notice nothing.
-        match self.links.lead_programs(&all[0].addresses, &path.service, cluster_mac).await {
-            Ok(()) => drop(self.warnings.clear(PROGRAMS)),
-            Err(error) => self.warnings.raise(
-                PROGRAMS,
-                format!("this host's own programs reach no other host by the shared addresses: {error}"),
-                "the kernel needs routing rules (CONFIG_IP_MULTIPLE_TABLES)",
-            ),
-        }
+        let failed = self.links.lead_programs(&all[0].addresses, &path.service, cluster_mac).await.err();
+        let what = failed
+            .map(|e| format!("this host's own programs reach no other host by the shared addresses: {e}"));
+        self.warnings.set(PROGRAMS, what, "the kernel needs routing rules (CONFIG_IP_MULTIPLE_TABLES)");
         Ok(repairs)
     }
 
     /// Whether the service device takes IPv6, if a shared address needs it. A host without IPv6 goes on with IPv4, and other
     /// hosts own its slices if IPv6 clients reach them.
     fn judge_ipv6(&self, vips: &[IpAddr], service: &ServiceDevice) -> Result<bool> {
-        let refused = ensure_takes_ipv6(service).err().filter(|_| vips.iter().any(IpAddr::is_ipv6));
+        let refused = refuses_ipv6(service).filter(|_| vips.iter().any(IpAddr::is_ipv6));
         self.lacks_ipv6.store(refused.is_some(), Ordering::Relaxed);
         match refused {
-            None => drop(self.warnings.clear(IPV6)),
-            Some(Refused { what, advice }) if vips.iter().any(IpAddr::is_ipv4) => {
+            None => self.warnings.clear(IPV6),
+            Some(Problem { what, advice, .. }) if vips.iter().any(IpAddr::is_ipv4) => {
                 self.warnings.raise(IPV6, format!("{what}: this host answers no IPv6 client"), advice);
                 return Ok(false);
             }
-            Some(Refused { what, advice }) => return Err(Failure::failed(format_args!("{what}: {advice}"))),
+            Some(Problem { what, advice, .. }) => return Err(failed!("{what}: {advice}")),
         }
         Ok(true)
     }
@@ -243,23 +241,15 @@ impl Kernel {
             }
         }
         let Some(device) = device else {
-            return Err(Failure::failed(format_args!(
+            return Err(failed!(
                 "the service device {} is gone; put it back: this host rejoins by itself",
                 before.name
-            )));
+            ));
         };
-        if device.name == path.named {
-            self.warnings.clear("service-device");
-        } else {
-            self.warnings.raise(
-                "service-device",
-                format!("the service device {} is now called {}", path.named, device.name),
-                format!(
-                    "write `interface: {}` for this host in the definition, or rename it back",
-                    device.name
-                ),
-            );
-        }
+        let (named, name) = (&path.named, &device.name);
+        let what = (name != named).then(|| format!("the service device {named} is now called {name}"));
+        let advice = format!("write `interface: {name}` for this host in the definition, or rename it back");
+        self.warnings.set("service-device", what, advice);
         device.service()
     }
 
@@ -287,14 +277,6 @@ impl Kernel {
         Ok(device)
     }
 
-    fn rename_settings(&self, path: &PacketPath, name: &str) -> Result<()> {
-        let before = &path.wanted.device;
-        if before == name {
-            return Ok(());
-        }
-        self.sysctls.lock().unwrap_or_else(PoisonError::into_inner).rename(before, name)
-    }
-
     /// Checks the packet path repeatedly until everything is removed or the receiver is dropped.
     pub fn guard(self: &Arc<Self>, first: PathState) -> watch::Receiver<PathState> {
         let (tell, state) = watch::channel(first);
@@ -307,7 +289,7 @@ impl Kernel {
                 let interest = {
                     let path = kernel.path.lock().await;
                     let shared = path.based.as_ref().map_or(0, |base| base.shared);
-                    (!path.fight.is_on()).then(|| ([path.service.index, shared], path.named.clone()))
+                    (!path.fight.on).then(|| ([path.service.index, shared], path.named.clone()))
                 };
                 if interest.is_none() {
                     // An unread queue would fill the memory.
@@ -330,11 +312,7 @@ impl Kernel {
                     events = Events::open().inspect_err(|error| tracing::warn!("{error}")).ok();
                 }
                 let Some(now) = kernel.maintain().await else { return };
-                tell.send_if_modified(|before| {
-                    let differs = *before != now;
-                    *before = now;
-                    differs
-                });
+                tell.send_if_modified(|before| std::mem::replace(before, now.clone()) != now);
                 if tell.is_closed() {
                     return;
                 }
@@ -357,7 +335,7 @@ impl Kernel {
             outcome = self.ensure_patiently(&mut path).await;
         }
         self.reverse_path.look(&self.warnings);
-        let fought = path.fight.is_on();
+        let fought = path.fight.on;
         match &outcome {
             Ok(repairs) => {
                 self.warnings.clear("path");
@@ -377,7 +355,7 @@ impl Kernel {
                 "this host gives its slices up, tries again every second, and rejoins by itself",
             ),
         }
-        let up = outcome.is_ok() && path.service.carrier && !path.fight.is_on();
+        let up = outcome.is_ok() && path.service.carrier && !path.fight.on;
         Some(path.state(up))
     }
 
@@ -401,9 +379,9 @@ impl Kernel {
     }
 
     fn note_fight(&self, fight: &mut Fight, repaired: bool, rules: u64, what: Option<&String>) {
-        let before = fight.is_on();
+        let before = fight.on;
         fight.note(Instant::now(), repaired, rules);
-        match (before, fight.is_on()) {
+        match (before, fight.on) {
             (false, true) => {
                 let what = what.map_or("the rules were changed", String::as_str);
                 self.warnings.raise(
@@ -418,7 +396,7 @@ impl Kernel {
                     ),
                 );
             }
-            (true, false) => drop(self.warnings.clear("fight")),
+            (true, false) => self.warnings.clear("fight"),
             _ => {}
         }
     }
@@ -430,28 +408,22 @@ impl Kernel {
     }
 }
 
-/// Reason why a device does not take IPv6, and the remedy.
-struct Refused {
-    what: String,
-    advice: String,
-}
-
-/// Fails if the service device cannot take IPv6. Packets for a shared address come in by that device, so its settings count.
-fn ensure_takes_ipv6(ServiceDevice { name, mtu, .. }: &ServiceDevice) -> std::result::Result<(), Refused> {
-    // Below this MTU the kernel disables IPv6 on a device (RFC 8200, 5).
-    if *mtu < IPV6_MTU {
-        return Err(Refused {
-            what: format!("{name} has an MTU of {mtu}, and IPv6 needs {IPV6_MTU}"),
-            advice: format!("ip link set {name} mtu 1500, then put its IPv6 address back"),
-        });
-    }
-    if sysctl::read(&format!("net/ipv6/conf/{name}/disable_ipv6")).is_ok_and(|disabled| disabled == 1) {
-        return Err(Refused {
-            what: format!("IPv6 is switched off on {name}, and a shared address is one of IPv6"),
-            advice: format!("sysctl -w net/ipv6/conf/{name}/disable_ipv6=0, then put its IPv6 address back"),
-        });
-    }
-    Ok(())
+/// Says why the service device cannot take IPv6. Packets for a shared address come in by that device, so its settings count.
+fn refuses_ipv6(ServiceDevice { name, mtu, .. }: &ServiceDevice) -> Option<Problem> {
+    let setting = format!("net/ipv6/conf/{name}/disable_ipv6");
+    let (what, first) = match sysctl::read(&setting) {
+        // Below this MTU the kernel disables IPv6 on a device (RFC 8200, 5).
+        _ if *mtu < IPV6_MTU => (
+            format!("{name} has an MTU of {mtu}, and IPv6 needs {IPV6_MTU}"),
+            format!("ip link set {name} mtu 1500"),
+        ),
+        Ok(1) => (
+            format!("IPv6 is switched off on {name}, and a shared address is one of IPv6"),
+            format!("sysctl -w {setting}=0"),
+        ),
+        _ => return None,
+    };
+    Some(Problem::new(what, format!("{first}, then put its IPv6 address back")))
 }
 
 async fn news(events: &mut Option<Events>, of: &[u32], named: &[&str]) -> bool {
@@ -477,10 +449,10 @@ pub(super) async fn gateway_device(
 pub(super) async fn servers_device(links: &Links, gateway: &Gateway) -> Result<ServiceDevice> {
     match links.by_name(&gateway.device).await? {
         Some(device) => device.service(),
-        None => Err(Failure::failed(format_args!(
+        None => Err(failed!(
             "there is no device {} on this host, on which `gateway` in the definition has the real servers",
             gateway.device
-        ))),
+        )),
     }
 }
 
@@ -525,10 +497,6 @@ fn settings(wanted: &Wanted, takes_v6: bool) -> (Vec<Sysctl>, Vec<Sysctl>) {
     onemac_rules::sysctl::of(wanted, takes_v6).into_iter().partition(|s| of_made(&s.path))
 }
 
-fn on_or_off(on: bool) -> &'static str {
-    if on { "on" } else { "off" }
-}
-
 /// Recent repairs, which show whether another program works against the agent.
 #[derive(Debug, Default)]
 struct Fight {
@@ -538,10 +506,6 @@ struct Fight {
 }
 
 impl Fight {
-    fn is_on(&self) -> bool {
-        self.on
-    }
-
     /// Notes a check of the packet path. `rules` counts the repairs of the rules since the start.
     fn note(&mut self, now: Instant, repaired: bool, rules: u64) {
         let (many, span) = FIGHT;
@@ -566,15 +530,15 @@ mod tests {
         let (start, mut fight) = (Instant::now(), Fight::default());
         let at = |ms| start + Duration::from_millis(ms);
         (0..19).for_each(|n| fight.note(at(n * 50), true, 0));
-        assert!(!fight.is_on());
+        assert!(!fight.on);
         fight.note(at(1000), false, 0);
-        assert!(!fight.is_on(), "nothing was repaired");
+        assert!(!fight.on, "nothing was repaired");
         fight.note(at(1100), false, 1);
-        assert!(fight.is_on(), "the rules count too");
+        assert!(fight.on, "the rules count too");
         fight.note(at(9000), true, 1);
         fight.note(at(18_900), false, 1);
-        assert!(fight.is_on(), "the last one is less than ten seconds ago");
+        assert!(fight.on, "the last one is less than ten seconds ago");
         fight.note(at(19_000), false, 1);
-        assert!(!fight.is_on());
+        assert!(!fight.on);
     }
 }

@@ -2,8 +2,10 @@
 //! the service device, this host drops packets from clients behind a router, although the other hosts' delivery probes pass.
 
 use std::fs;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::sysctl;
 use crate::warnings::Warnings;
@@ -47,42 +49,32 @@ pub struct ReversePath {
 impl ReversePath {
     /// Notes the routes and checks the settings: `way_out` is the device of the default route, if it is not the service device.
     pub(super) fn judge(&self, service: &str, way_out: Option<&str>, warnings: &Warnings) {
-        *self.routes() = (service.to_owned(), way_out.map(str::to_owned));
+        *self.routes.lock() = (service.to_owned(), way_out.map(str::to_owned));
         self.look(warnings);
-    }
-
-    fn routes(&self) -> MutexGuard<'_, (String, Option<String>)> {
-        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads the settings, and warns. The kernel sends no notification of their changes.
     pub(super) fn look(&self, warnings: &Warnings) {
-        let (service, way_out) = self.routes().clone();
+        let (service, way_out) = self.routes.lock().clone();
         let value = |device: &str| sysctl::read(&format!("net/ipv4/conf/{device}/rp_filter")).unwrap_or(0);
         // The larger value counts.
         let way_out = way_out.filter(|_| value("all").max(value(&service)) == 1);
         let dropped = way_out.as_ref().and_then(|_| dropped(&fs::read_to_string("/proc/net/netstat").ok()?));
-        self.drops().note(Instant::now(), dropped);
-        match way_out {
-            Some(other) => warnings.raise(
-                KEY,
-                format!(
-                    "{service} checks the reverse path strictly (rp_filter is 1) and the default route leaves by {other}: \
-                     this host drops requests of IPv4 clients that it reaches by {other} only"
-                ),
-                format!("sysctl -w net/ipv4/conf/{service}/rp_filter=2, or route the clients by {service}"),
-            ),
-            None => drop(warnings.clear(KEY)),
-        }
+        self.drops.lock().note(Instant::now(), dropped);
+        let what = |other| {
+            format!(
+                "{service} checks the reverse path strictly (rp_filter is 1) and the default route leaves by {other}: this host \
+                 drops requests of IPv4 clients that it reaches by {other} only"
+            )
+        };
+        let advice =
+            format!("sysctl -w net/ipv4/conf/{service}/rp_filter=2, or route the clients by {service}");
+        warnings.set(KEY, way_out.map(what), advice);
     }
 
     /// Whether this host certainly drops clients' packets. Where all clients are on its own network, it has dropped none yet.
     pub fn drops_clients(&self) -> bool {
-        self.drops().clients
-    }
-
-    fn drops(&self) -> MutexGuard<'_, Drops> {
-        self.drops.lock().unwrap_or_else(PoisonError::into_inner)
+        self.drops.lock().clients
     }
 }
 

@@ -3,14 +3,14 @@
 use std::fs;
 use std::io::{ErrorKind, Read};
 use std::net::IpAddr;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use onemac_rules::sysctl::Sysctl;
 use serde::{Deserialize, Serialize};
 
 use super::lock::{Lock, common_file};
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
+use crate::files::Origin;
 use crate::warnings::Warnings;
 use crate::{files, instance};
 
@@ -21,13 +21,11 @@ pub struct Changed {
     former: Vec<Former>,
 }
 
-/// Contents of the file: former values, and the boot and namespace to which they belong.
+/// Contents of the file.
 #[derive(Serialize, Deserialize)]
 struct Record {
-    /// Boot of the record. A later boot has reset all settings.
-    boot: String,
-    /// Network namespace of the record, to which settings of devices belong.
-    namespace: String,
+    #[serde(flatten)]
+    origin: Origin,
     former: Vec<Former>,
 }
 
@@ -49,19 +47,12 @@ impl Changed {
     }
 
     fn of_file(file: PathBuf, warnings: &Warnings) -> Result<Self> {
-        let nothing = Changed { file: file.clone(), former: Vec::new() };
-        let Ok(text) = fs::read(&file) else { return Ok(nothing) };
-        let record: Record = match serde_json::from_slice(&text) {
-            Ok(record) => record,
-            Err(error) => {
-                put_aside(&file, &error, warnings)?;
-                return Ok(nothing);
-            }
+        let former = match fs::read(&file).map(|text| serde_json::from_slice::<Record>(&text)) {
+            Ok(Ok(record)) if record.origin.holds(&file)? => record.former,
+            Ok(Err(error)) => put_aside(&file, &error, warnings).map(|()| Vec::new())?,
+            _ => Vec::new(),
         };
-        if !is_valid(&file, &record.boot, &record.namespace)? {
-            return Ok(nothing);
-        }
-        Ok(Changed { file, former: record.former })
+        Ok(Changed { file, former })
     }
 
     /// Returns the paths of the settings to restore.
@@ -85,7 +76,7 @@ impl Changed {
     pub fn rename(&mut self, from: &str, to: &str) -> Result<()> {
         let (from, to) = (format!("/conf/{from}/"), format!("/conf/{to}/"));
         let moved: Vec<&mut Former> = self.former.iter_mut().filter(|f| f.path.contains(&from)).collect();
-        if moved.is_empty() {
+        if moved.is_empty() || from == to {
             return Ok(());
         }
         moved.into_iter().for_each(|former| former.path = former.path.replace(&from, &to));
@@ -187,26 +178,22 @@ impl Changed {
         failure?;
         match fs::remove_file(&self.file) {
             Err(e) if e.kind() != ErrorKind::NotFound => {
-                Err(Failure::failed(format_args!("cannot remove {}: {e}", self.file.display())))
+                Err(failed!("cannot remove {}: {e}", self.file.display()))
             }
             _ => Ok(()),
         }
     }
 
     fn save(&self) -> Result<()> {
-        let (boot, namespace) = whereabouts();
-        let record = Record { boot, namespace, former: self.former.clone() };
-        let bytes = serde_json::to_vec_pretty(&record).map_err(Failure::failed)?;
-        files::replace(&self.file, &bytes)
-            .map_err(|e| Failure::failed(format_args!("cannot write {}: {e}", self.file.display())))
+        let record = Record { origin: Origin::here(), former: self.former.clone() };
+        files::write(&self.file, &record).map_err(cannot!("write {}", self.file.display()))
     }
 }
 
 /// Moves a broken file aside and keeps it for the operator.
 fn put_aside(file: &Path, error: &serde_json::Error, warnings: &Warnings) -> Result<()> {
     let aside = file.with_extension("json.broken");
-    fs::rename(file, &aside)
-        .map_err(|e| Failure::failed(format_args!("cannot put {} aside: {e}", file.display())))?;
+    fs::rename(file, &aside).map_err(cannot!("put {} aside", file.display()))?;
     warnings.raise(
         "sysctls",
         format!(
@@ -222,13 +209,6 @@ fn put_aside(file: &Path, error: &serde_json::Error, warnings: &Warnings) -> Res
     Ok(())
 }
 
-/// Returns the ids of this boot and this network namespace.
-pub fn whereabouts() -> (String, String) {
-    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().into();
-    let namespace = fs::read_link("/proc/self/ns/net").unwrap_or_default();
-    (boot, namespace.display().to_string())
-}
-
 /// Fails if this host drops what clients of such addresses send it to forward by this device. The agent leaves these settings to
 /// the operator: it does not know where the host may forward to.
 pub fn ensure_forwards(device: &str, vips: &[IpAddr]) -> Result<()> {
@@ -237,10 +217,10 @@ pub fn ensure_forwards(device: &str, vips: &[IpAddr]) -> Result<()> {
     {
         let is_needed = vips.iter().any(|vip| vip.is_ipv4() == is_v4);
         if is_needed && read(&format!("net/{version}/conf/{device}/forwarding"))? == 0 {
-            return Err(Failure::failed(format_args!(
+            return Err(failed!(
                 "this host is to be its clients' router (`router: true`), and does not forward: sysctl -w net.{all}=1, and \
                  write it to /etc/sysctl.d"
-            )));
+            ));
         }
     }
     Ok(())
@@ -257,41 +237,10 @@ fn forwards_on_all(path: &str) -> bool {
     one.is_some_and(|(version, _)| read(&format!("{version}/conf/all/forwarding")).is_ok_and(|all| all == 1))
 }
 
-/// Whether a file about the kernel's state still holds. An error if the state belongs to another live network namespace.
-pub fn is_valid(file: &Path, boot: &str, namespace: &str) -> Result<bool> {
-    let (now, here) = whereabouts();
-    if boot != now || namespace != here && !is_there(namespace) {
-        return Ok(false);
-    }
-    if namespace != here {
-        return Err(Failure::failed(format_args!(
-            "{} belongs to an agent in another network namespace ({namespace}, this is {here}): run there, or with another \
-             --run-dir",
-            file.display()
-        )));
-    }
-    Ok(true)
-}
-
-/// Whether a network namespace still exists: a process is in it, or it has a name. Its settings vanish with it, as when a
-/// container is killed and started again.
-fn is_there(namespace: &str) -> bool {
-    let entries = |dir: &str| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    // A process whose namespace is unreadable may be in it.
-    let has_it = |process: PathBuf| match fs::read_link(process.join("ns/net")) {
-        Ok(its) => its.display().to_string() == namespace,
-        Err(error) => error.kind() == ErrorKind::PermissionDenied,
-    };
-    let is_it =
-        |name: PathBuf| fs::metadata(name).is_ok_and(|its| format!("net:[{}]", its.ino()) == namespace);
-    entries("/proc").any(has_it) || entries("/run/netns").any(is_it)
-}
-
 /// Returns the same setting of every device, first that of future devices.
 fn each_device(all: &str) -> Result<Vec<String>> {
     let Some((conf, name)) = all.split_once("/all/") else { return Ok(Vec::new()) };
-    let listed = fs::read_dir(Path::new("/proc/sys").join(conf))
-        .map_err(|e| Failure::failed(format_args!("cannot list /proc/sys/{conf}: {e}")))?;
+    let listed = fs::read_dir(Path::new("/proc/sys").join(conf)).map_err(cannot!("list /proc/sys/{conf}"))?;
     let devices = listed.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
     let devices = devices.filter(|device| device != "all" && device != "default");
     Ok(["default".into()].into_iter().chain(devices).map(|d: String| format!("{conf}/{d}/{name}")).collect())
@@ -334,12 +283,12 @@ fn write_checked(setting: &Sysctl) -> Result<()> {
         return Ok(());
     }
     let in_the_way = setting.combined_with.as_deref().unwrap_or(&setting.path).replace('/', ".");
-    Err(Failure::failed(format_args!(
+    Err(failed!(
         "{in_the_way} overrides {}, which must act as {}: {}; change it with sysctl -w",
         setting.path.replace('/', "."),
         setting.value,
         setting.reason
-    )))
+    ))
 }
 
 /// Reads the present value of a setting.
@@ -349,15 +298,12 @@ pub fn read(path: &str) -> Result<u32> {
     let mut bytes = [0; 32];
     let length = fs::File::open(&full)
         .and_then(|mut file| file.read(&mut bytes))
-        .map_err(|e| Failure::failed(format_args!("cannot read {}: {e}", full.display())))?;
+        .map_err(cannot!("read {}", full.display()))?;
     let text = String::from_utf8_lossy(&bytes[..length]);
-    text.trim().parse().map_err(|_| {
-        Failure::failed(format_args!("{} holds `{}`, not a number", full.display(), text.trim()))
-    })
+    text.trim().parse().map_err(|_| failed!("{} holds `{}`, not a number", full.display(), text.trim()))
 }
 
 fn write(path: &str, value: u32) -> Result<()> {
     let full = Path::new("/proc/sys").join(path);
-    fs::write(&full, value.to_string())
-        .map_err(|e| Failure::failed(format_args!("cannot write {value} to {}: {e}", full.display())))
+    fs::write(&full, value.to_string()).map_err(cannot!("write {value} to {}", full.display()))
 }

@@ -7,7 +7,7 @@ use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
 use onemac_definition::Xdp;
 use onemac_rules::Wanted;
-use rtnetlink::{LinkUnspec, LinkVeth, new_connection};
+use rtnetlink::{LinkUnspec, LinkVeth};
 
 use super::{Kernel, sysctl};
 use crate::failure::Failure;
@@ -38,7 +38,7 @@ pub fn run(wanted: Wanted, hosts: Vec<IpAddr>) -> Trial {
 }
 
 fn within(wanted: Wanted, hosts: &[IpAddr]) -> Trial {
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    let runtime = match crate::runtime::runtime() {
         Ok(runtime) => runtime,
         Err(error) => return Trial::NotTried(error.to_string()),
     };
@@ -70,8 +70,7 @@ fn within(wanted: Wanted, hosts: &[IpAddr]) -> Trial {
 
 /// Creates a device like the service device, whose other end leads nowhere.
 async fn make_device(name: &str, far: &str) -> std::result::Result<(), String> {
-    let (connection, handle, _) = new_connection().map_err(|e| e.to_string())?;
-    tokio::spawn(connection);
+    let handle = super::rtnl::connect().map_err(|e| e.to_string())?;
     let made = handle.link().add(LinkVeth::new(name, far).build()).execute().await;
     made.map_err(|e| e.to_string())?;
     for end in [name, far] {

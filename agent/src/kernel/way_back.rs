@@ -5,11 +5,12 @@
 //! route for an hour.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use onemac_core::sight::{IpVersion, PerVersion};
+use parking_lot::Mutex;
 
 use super::link::Links;
 use crate::director::neighbours;
@@ -78,27 +79,21 @@ impl WayBack {
                 _ => None,
             };
             self.lost[place(version)].store(lost.is_some(), Ordering::Relaxed);
-            let key = format!("way back of {name}");
-            match lost {
-                Some(lost) => warnings.raise(
-                    &key,
-                    format!("{lost}, so it cannot answer all {name} clients"),
-                    "put it back (compare `ip address` and `ip route` with another host's), or restart this host's network; \
-                         if a route or an address was removed on purpose, run `onemac restart`",
-                ),
-                None => drop(warnings.clear(&key)),
-            }
+            let what = lost.map(|lost| format!("{lost}, so it cannot answer all {name} clients"));
+            let advice = "put it back (compare `ip address` and `ip route` with another host's), or restart this host's network; \
+                          if a route or an address was removed on purpose, run `onemac restart`";
+            warnings.set(&format!("way back of {name}"), what, advice);
         }
     }
 
     /// Replaces the next hops of this host's routes by the service device.
     pub(super) fn lead_by(&self, next_hops: Vec<IpAddr>) {
-        *self.next_hops.lock().unwrap_or_else(PoisonError::into_inner) = next_hops;
+        *self.next_hops.lock() = next_hops;
     }
 
     /// Judges the routers that answer other hosts and not this one. A router may ignore questions by a limit of its own; if it
     /// ignores those of the kernel, no answer to a client leaves.
-    pub(super) fn doubt(&self, links: &Links, device: u32, routers: Vec<IpAddr>) {
+    pub fn doubt(&self, links: &Links, device: u32, routers: Vec<IpAddr>) {
         let of = |version: IpVersion| move |hop: &IpAddr| hop.is_ipv6() == (version == IpVersion::V6);
         let next_hops = self.next_hops();
         let mut doubted = IpVersion::BOTH.into_iter().filter(|version| {
@@ -130,7 +125,7 @@ impl WayBack {
 
     /// Returns the routers on the service wire to which this host sends answers.
     pub fn next_hops(&self) -> Vec<IpAddr> {
-        self.next_hops.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.next_hops.lock().clone()
     }
 
     /// Whether clients of that IP version get no answer from this host.

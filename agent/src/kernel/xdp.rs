@@ -6,13 +6,13 @@
 
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use onemac_definition::Keyword;
 pub use onemac_definition::Xdp as Mode;
 use onemac_rules::Wanted;
 use onemac_xdp::{Program, Reject, is_ours};
+use parking_lot::Mutex;
 
 use super::link::{Device, Links};
 use crate::warnings::Warnings;
@@ -48,23 +48,10 @@ pub struct Told {
 impl Front {
     /// Loads the program, if the definition asks for one. The second part belongs to the thread that changes the rules.
     pub fn load(mode: Mode, warnings: Warnings) -> (Self, Sieve) {
-        let loaded = if mode == Mode::Off { None } else { Some(Reject::load()) };
-        let (reject, program) = match loaded {
-            None => (None, None),
-            Some(Ok((reject, program))) => (Some(reject), Some(program)),
-            Some(Err(error)) => {
-                warnings.raise(
-                    XDP,
-                    error.to_string(),
-                    "the rules drop other hosts' packets, at a higher price",
-                );
-                (None, None)
-            }
-        };
-        (
-            Front { mode, program, standing: Mutex::new(OFF), refused_by: AtomicU32::new(0), warnings },
-            Sieve(reject),
-        )
+        let advice = "the rules drop other hosts' packets, at a higher price";
+        let load = || Reject::load().map_err(|error| warnings.raise(XDP, error.to_string(), advice)).ok();
+        let (reject, program) = (mode != Mode::Off).then(load).flatten().unzip();
+        (Front { mode, program, standing: OFF.into(), refused_by: 0.into(), warnings }, Sieve(reject))
     }
 
     /// Whether there is a program to attach.
@@ -75,13 +62,13 @@ impl Front {
     /// Returns the facts for `onemac status`.
     pub fn tell(&self) -> Told {
         let dropped = self.program.as_ref().and_then(|program| program.dropped().ok());
-        Told { mode: *self.standing.lock().unwrap_or_else(PoisonError::into_inner), dropped }
+        Told { mode: *self.standing.lock(), dropped }
     }
 
     /// Attaches the program to the service device, or detaches that of an earlier agent.
     pub async fn ensure(&self, links: &Links, device: &Device) {
         let stands = self.stand_on(links, device).await;
-        *self.standing.lock().unwrap_or_else(PoisonError::into_inner) = stands;
+        *self.standing.lock() = stands;
     }
 
     async fn stand_on(&self, links: &Links, device: &Device) -> &'static str {

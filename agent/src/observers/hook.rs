@@ -79,8 +79,7 @@ impl Deliveries {
     /// Warns for as long as the command fails.
     pub fn tell(&self, warnings: &Warnings) {
         let Some(why) = &self.failure else {
-            warnings.clear(ON_EVENT);
-            return;
+            return warnings.clear(ON_EVENT);
         };
         warnings.raise(
             ON_EVENT,

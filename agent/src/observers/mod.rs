@@ -31,7 +31,7 @@ const WARNING: &str = "metrics";
 #[derive(Default)]
 pub struct Observers {
     running: Option<Running>,
-    deliveries: Deliveries,
+    pub deliveries: Deliveries,
 }
 
 struct Running {
@@ -95,20 +95,14 @@ impl Observers {
         while let Ok(told) = running.told.try_recv() {
             match told {
                 Told::Event(delivery) => self.deliveries.count(delivery),
-                Told::Listening(Ok(())) => drop(warnings.clear(WARNING)),
-                Told::Listening(Err(why)) => warnings.raise(
+                Told::Listening(listens) => warnings.set(
                     WARNING,
-                    format!("nobody can read metrics or the page: {why}"),
+                    listens.err().map(|why| format!("nobody can read metrics or the page: {why}")),
                     "see `metrics` in the definition and `ss -ltnp`; the agent tries again every five seconds",
                 ),
             }
         }
         self.deliveries.tell(warnings);
-    }
-
-    /// Numbers of events that were delivered and not delivered.
-    pub fn deliveries(&self) -> &Deliveries {
-        &self.deliveries
     }
 }
 

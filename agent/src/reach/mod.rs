@@ -10,8 +10,8 @@ mod machines;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::os::fd::AsRawFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -21,13 +21,15 @@ use nix::sys::socket::{SockaddrStorage, recvfrom};
 use onemac_core::time::Timing;
 use onemac_decisions::reach::{AGAIN, Answers, LONGEST, QUESTIONS, verdict, window};
 use onemac_rules::MacAddr;
+use parking_lot::Mutex;
 use pnet::packet::util::checksum;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use tokio::sync::{mpsc, watch};
 
 pub use self::machines::Members;
 use self::machines::{Tables, candidates};
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
+use crate::kernel::addresses::ip;
 use crate::kernel::packet::PacketSocket;
 use crate::kernel::packet_filter::{is, load, take};
 use crate::kernel::{PathState, discovery};
@@ -66,7 +68,7 @@ impl Reach {
 
     /// Sets the machines that belong to the cluster.
     pub fn set_members(&self, members: Members) {
-        *self.members.lock().unwrap_or_else(PoisonError::into_inner) = members;
+        *self.members.lock() = members;
     }
 }
 
@@ -85,11 +87,8 @@ pub fn open(
         machines: BTreeMap::new(),
         tell,
     };
-    let spawned = thread::Builder::new().name("reach".into()).spawn(move || asker.run());
-    let spawned = spawned.map_err(|e| {
-        Failure::failed(format_args!("cannot start the thread that asks other machines: {e}"))
-    })?;
-    Ok((Reach { wanted, members, thread: spawned.thread().clone() }, answers))
+    let thread = crate::runtime::thread("reach", move || asker.run())?;
+    Ok((Reach { wanted, members, thread }, answers))
 }
 
 struct Asker {
@@ -145,7 +144,7 @@ impl Asker {
             routes6: read("/proc/net/ipv6_route"),
             neighbours4: read("/proc/net/arp"),
         };
-        let members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
+        let members = self.members.lock();
         candidates(&tables, &self.path.borrow().name, &members)
     }
 
@@ -271,7 +270,7 @@ impl Wire {
                 if let [kind, 0, _, _, a, b, 0, number @ 0..8, ..] = *echo
                     && (kind, [a, b]) == (reply, self.round.to_be_bytes())
                 {
-                    return Some((address(&from)?, Question::Echo, number));
+                    return Some((ip(&from)?, Question::Echo, number));
                 }
             }
         }
@@ -283,11 +282,6 @@ impl Wire {
     fn is_for_us(&self, frame: &[u8]) -> bool {
         frame.starts_with(&self.mac) || frame.first().is_some_and(|first| *first == 0x33)
     }
-}
-
-fn address(of: &SockaddrStorage) -> Option<IpAddr> {
-    let v4 = of.as_sockaddr_in().map(|of| IpAddr::V4(of.ip()));
-    v4.or(of.as_sockaddr_in6().map(|of| IpAddr::V6(of.ip())))
 }
 
 /// Socket filter for ARP replies and neighbour advertisements.

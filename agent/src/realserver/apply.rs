@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use super::plan::{LOOPBACK, Plan, Step};
 use super::record::Record;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
+use crate::files::Origin;
 use crate::kernel::link::Links;
 use crate::kernel::sysctl;
 use crate::remembered::make_directory;
@@ -17,8 +18,7 @@ const FILE: &str = "steps.json";
 /// Directory for the steps, apart from an agent's files in the same run directory, and from those of other network
 /// namespaces: several real servers may share one machine's file system.
 fn directory(run_dir: &Path) -> PathBuf {
-    let (_, namespace) = sysctl::whereabouts();
-    let number: String = namespace.chars().filter(char::is_ascii_digit).collect();
+    let number: String = Origin::here().namespace.chars().filter(char::is_ascii_digit).collect();
     run_dir.join("realserver").join(number)
 }
 
@@ -43,10 +43,10 @@ pub async fn apply(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<Str
 async fn carry_out(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<String>> {
     let links = Links::open()?;
     if let Some(device) = crate::instance::devices().first() {
-        return Err(Failure::failed(format_args!(
+        return Err(failed!(
             "this machine has the device {device}, so an agent runs or ran here: a host of the cluster needs none of \
              this (`onemac clean` removes what a dead agent left)"
-        )));
+        ));
     }
     refuse_foreign(&links, plan).await?;
     let dir = directory(run_dir);
@@ -82,10 +82,10 @@ async fn refuse_foreign(links: &Links, plan: &Plan) -> Result<()> {
         let is_wanted = |step: &&Step| matches!(step, Step::Address { address: vip, .. } if *vip == address);
         // Another service may need the address on the other one of the two.
         if device != LOOPBACK && !device.starts_with("onemac-") && plan.steps.iter().any(|s| is_wanted(&s)) {
-            return Err(Failure::failed(format_args!(
+            return Err(failed!(
                 "the shared address {address} is on this machine's device {device}, which answers for it alone: \
                  ip address del {address} dev {device}"
-            )));
+            ));
         }
     }
     Ok(())
@@ -102,9 +102,9 @@ async fn make(
     if let Step::Tunnel { name, local, .. } = step {
         let is_other = |made: &Step| matches!(made, Step::Tunnel { name: its, local: at, .. } if its == name && at != local);
         if let Some((other, _)) = record.value.iter().find(|(_, steps)| steps.iter().any(is_other)) {
-            return Err(Failure::failed(format_args!(
+            return Err(failed!(
                 "{name} is the end of tunnels to another address, for the service {other}: apply or clean that one first"
-            )));
+            ));
         }
     }
     let there = links.is_done(step).await?;
@@ -144,7 +144,7 @@ fn take_turn(run_dir: &Path) -> Result<File> {
     make_directory(&dir)?;
     let path = dir.join("lock");
     let locked = File::create(&path).and_then(|file| file.lock().map(|()| file));
-    locked.map_err(|e| Failure::failed(format_args!("cannot lock {}: {e}", path.display())))
+    locked.map_err(cannot!("lock {}", path.display()))
 }
 
 async fn take_back(service: &str, run_dir: &Path) -> Result<Vec<String>> {

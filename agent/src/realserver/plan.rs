@@ -10,7 +10,7 @@ use onemac_definition::{
 use onemac_rules::sysctl::Sysctl;
 use serde::{Deserialize, Serialize};
 
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::kernel::host_prefix;
 use crate::setup;
 
@@ -87,16 +87,13 @@ pub fn plan(
 ) -> Result<Plan> {
     let (names, name) = (setup::services(definition), service);
     if !names.iter().any(|known| known == name) {
-        return Err(Failure::usage(format_args!(
-            "no service `{name}` in the definition; its services are {}",
-            names.join(", ")
-        )));
+        return Err(usage!("no service `{name}` in the definition; its services are {}", names.join(", ")));
     }
     let forwarded = definition.service(name).and_then(|service| Some((service, service.backends.as_ref()?)));
     let Some((service, backends)) = forwarded else {
-        return Err(Failure::usage(format_args!(
+        return Err(usage!(
             "the service `{name}` has no `backends`: the cluster's hosts serve it themselves"
-        )));
+        ));
     };
     let vips = if service.vips.is_empty() { &definition.vips } else { &service.vips };
     let is_here =
@@ -106,11 +103,11 @@ pub fn plan(
     if here.is_empty() {
         let all = machines(backends).map(|(address, _)| address.to_string());
         let who = named.map_or("no address of this machine is".into(), |named| format!("{named} is not"));
-        return Err(Failure::usage(format_args!(
+        return Err(usage!(
             "{who} among the real servers of `{name}`: {} (`onemac realserver plan --server` \
              shows what one of them needs)",
             all.collect::<Vec<_>>().join(", ")
-        )));
+        ));
     }
     // Services share the ends of their tunnels.
     let tunnelled = definition.services.iter().filter_map(|service| service.backends.as_ref());
@@ -330,10 +327,10 @@ fn way_back(service: &Service, gateway: IpAddr, here: &[(IpAddr, Option<u16>)]) 
         }
     }
     if steps.len() == 2 {
-        return Err(Failure::usage(format_args!(
+        return Err(usage!(
             "the gateway {gateway} of `{}` is of another version of IP than this machine's address",
             service.name
-        )));
+        ));
     }
     Ok(Plan {
         about: format!(

@@ -4,23 +4,17 @@ use std::net::IpAddr;
 
 use futures_util::TryStreamExt;
 use ipnet::IpNet;
-use netlink_packet_route::AddressFamily;
 use netlink_packet_route::IpProtocol;
 use netlink_packet_route::link::{InfoData, InfoGre, InfoGre6, InfoIpTunnel, InfoKind};
-use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
-};
+use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use nix::errno::Errno;
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 
 use super::plan::{Kind, Step, TABLE, Transport};
 use crate::failure::{Failure, Result};
-use crate::kernel::host_prefix;
-use crate::kernel::link::{Links, errno, netlink_failure};
-
-/// Protocol of our routes and rules. systemd-networkd removes those of any other whenever it starts.
-const OURS: RouteProtocol = RouteProtocol::Kernel;
+use crate::kernel::link::Links;
+use crate::kernel::rtnl::{self, OURS, errno, family, host_prefix, netlink_failure};
 
 impl Links {
     /// Whether a step is done already.
@@ -32,7 +26,7 @@ impl Links {
             }
             Step::Gateway(gateway) => {
                 let routes = self.routes(step, *gateway).await?;
-                let via = RouteAttribute::Gateway(route_address(*gateway));
+                let via = RouteAttribute::Gateway((*gateway).into());
                 Ok(routes.iter().any(|r| {
                     r.attributes.contains(&RouteAttribute::Table(TABLE)) && r.attributes.contains(&via)
                 }))
@@ -64,8 +58,7 @@ impl Links {
             }
             Step::Address { address, device } => {
                 let there = self.by_name(device).await?;
-                let there = there
-                    .ok_or_else(|| Failure::failed(format_args!("this machine has no device {device}")))?;
+                let there = there.ok_or_else(|| failed!("this machine has no device {device}"))?;
                 return self.add_address(device, there.index, *address).await;
             }
             Step::Gateway(gateway) => self.handle().route().add(way_back(*gateway)).replace().execute().await,
@@ -76,9 +69,7 @@ impl Links {
                 let networks = routes.into_iter().filter(|route| is_network(route, *of, main));
                 let Some(network) = networks.max_by_key(|route| route.header.destination_prefix_length)
                 else {
-                    return Err(Failure::failed(format_args!(
-                        "{of} is on no network of this machine: see ip route"
-                    )));
+                    return Err(failed!("{of} is on no network of this machine: see ip route"));
                 };
                 self.handle().route().add(in_our_table(network)).replace().execute().await
             }
@@ -114,13 +105,11 @@ impl Links {
         };
         undone.map(|()| true).map_err(|e| failure(step, &e))
     }
-}
 
-impl Links {
     /// All routes of the IP version of this address.
     async fn routes(&self, step: &Step, of: IpAddr) -> Result<Vec<RouteMessage>> {
         let mut filter = RouteMessage::default();
-        filter.header.address_family = family(of);
+        filter.header.address_family = family(of.is_ipv4());
         let routes = self.handle().route().get(filter).execute().try_collect();
         routes.await.map_err(|e| failure(step, &e))
     }
@@ -128,17 +117,10 @@ impl Links {
 
 /// Whether this route, in that table, leads to the address without a gateway.
 fn is_network(route: &RouteMessage, address: IpAddr, table: u32) -> bool {
-    let to = route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(RouteAddress::Inet(to)) => Some(IpAddr::from(*to)),
-        RouteAttribute::Destination(RouteAddress::Inet6(to)) => Some(IpAddr::from(*to)),
-        _ => None,
-    });
-    let net = to.and_then(|to| IpNet::new(to, route.header.destination_prefix_length).ok());
-    let by_gateway =
-        route.attributes.iter().any(|a| matches!(a, RouteAttribute::Gateway(_) | RouteAttribute::Via(_)));
-    let is_there = route.attributes.contains(&RouteAttribute::Table(table));
-    is_there
-        && !by_gateway
+    let net =
+        rtnl::destination(route).and_then(|to| IpNet::new(to, route.header.destination_prefix_length).ok());
+    route.attributes.contains(&RouteAttribute::Table(table))
+        && !rtnl::has_gateway(&route.attributes)
         && route.header.kind == RouteType::Unicast
         && net.is_some_and(|net| net.contains(&address))
 }
@@ -171,37 +153,18 @@ fn tunnel(kind: Kind, local: IpAddr) -> (InfoKind, InfoData) {
     }
 }
 
-fn family(address: IpAddr) -> AddressFamily {
-    if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
-}
-
-fn route_address(address: IpAddr) -> RouteAddress {
-    match address {
-        IpAddr::V4(v4) => RouteAddress::Inet(v4),
-        IpAddr::V6(v6) => RouteAddress::Inet6(v6),
-    }
-}
-
 fn way_back(gateway: IpAddr) -> RouteMessage {
-    match gateway {
-        IpAddr::V4(v4) => RouteMessageBuilder::<std::net::Ipv4Addr>::new()
-            .gateway(v4)
-            .table_id(TABLE)
-            .protocol(OURS)
-            .build(),
-        IpAddr::V6(v6) => RouteMessageBuilder::<std::net::Ipv6Addr>::new()
-            .gateway(v6)
-            .table_id(TABLE)
-            .protocol(OURS)
-            .build(),
-    }
+    let mut route = RouteMessageBuilder::<IpAddr>::new().table_id(TABLE).protocol(OURS).build();
+    route.header.address_family = family(gateway.is_ipv4());
+    route.attributes.push(RouteAttribute::Gateway(gateway.into()));
+    route
 }
 
 /// The routing rule for answers; nothing for other steps.
 fn answers(step: &Step) -> RuleMessage {
     let mut rule = RuleMessage::default();
     let Step::Answers { from, protocol, first, last } = step else { return rule };
-    rule.header.family = family(*from);
+    rule.header.family = family(from.is_ipv4());
     rule.header.src_len = host_prefix(from);
     rule.header.action = RuleAction::ToTable;
     let protocol = match protocol {

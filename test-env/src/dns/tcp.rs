@@ -2,13 +2,12 @@
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Mutex;
-use std::sync::PoisonError;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 
 use super::log::{Answer, ClientLog, Log, QueryLog};
@@ -40,7 +39,7 @@ pub(super) fn round(
             // If no server answers, the time limits of hundreds of clients would add up to an hour.
             let tries = if started.elapsed() < ROUND { tries } else { 0 };
             let log = ask_client(*client, server(*client), &question, &mut reader, patience, tries);
-            logs.lock().unwrap_or_else(PoisonError::into_inner).push(log);
+            logs.lock().push(log);
         }
         Ok(())
     };
@@ -50,7 +49,7 @@ pub(super) fn round(
             .into_iter()
             .try_for_each(|worker| worker.join().map_err(|_| anyhow::anyhow!("a TCP client panicked"))?)
     })?;
-    let mut clients = logs.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let mut clients = logs.into_inner();
     clients.sort_by_key(|log: &ClientLog| log.client);
     Ok(Log { clients, drops: String::new() })
 }

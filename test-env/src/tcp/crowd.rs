@@ -2,12 +2,13 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
+use parking_lot::Mutex;
 
 use super::PORT;
 use super::connection::{Connection, Seen};
@@ -107,7 +108,7 @@ impl Crowd {
             let (shared, netns) = (Arc::clone(&shared), clients.clone());
             move || {
                 if let Err(error) = keep(&netns, load, &shared) {
-                    lock(&shared).failed = Some(format!("{error:#}"));
+                    shared.lock().failed = Some(format!("{error:#}"));
                 }
             }
         })?;
@@ -120,7 +121,7 @@ impl Crowd {
     /// Waits until no connection is being opened.
     fn wait_open(&self) -> Result<()> {
         let opened = poll_until(OPEN, || {
-            let state = lock(&self.shared);
+            let state = self.shared.lock();
             let ready = state.missing.is_empty() && state.connections.iter().all(|one| !one.is_opening());
             Ok(ready || state.failed.is_some())
         });
@@ -129,7 +130,7 @@ impl Crowd {
     }
 
     fn ensure_kept(&self) -> Result<()> {
-        match &lock(&self.shared).failed {
+        match &self.shared.lock().failed {
             Some(error) => Err(anyhow!("the crowd's thread gave up: {error}")),
             None => Ok(()),
         }
@@ -138,7 +139,7 @@ impl Crowd {
     /// States of all connections, including ended ones.
     #[must_use]
     pub fn connections(&self) -> Vec<Seen> {
-        let state = lock(&self.shared);
+        let state = self.shared.lock();
         let now = Instant::now();
         let present = state.connections.iter().map(|connection| connection.seen(now));
         state.gone.iter().cloned().chain(present).collect()
@@ -153,7 +154,7 @@ impl Crowd {
     /// Longest time without an answer on any living connection since the last call.
     #[must_use]
     pub fn take_longest_gap(&self) -> Duration {
-        let mut state = lock(&self.shared);
+        let mut state = self.shared.lock();
         let now = Instant::now();
         let gaps = state.connections.iter_mut().map(|connection| connection.take_longest_lately(now));
         gaps.max().unwrap_or_default()
@@ -183,21 +184,21 @@ impl Crowd {
     pub fn renew(&self, host: u8) -> Result<usize> {
         let mut leaving = Vec::new();
         let now = Instant::now();
-        for (slot, one) in lock(&self.shared).connections.iter_mut().enumerate() {
+        for (slot, one) in self.shared.lock().connections.iter_mut().enumerate() {
             if one.host() == Some(host) && one.is_living() {
                 one.close(now);
                 leaving.push(slot);
             }
         }
         let ended = poll_until(OPEN, || {
-            let state = lock(&self.shared);
+            let state = self.shared.lock();
             Ok(leaving.iter().all(|slot| state.connections[*slot].has_ended()))
         });
         ended.with_context(|| format!("connections on h{host} do not end: {}", self.report()))?;
-        lock(&self.shared).missing.extend(&leaving);
+        self.shared.lock().missing.extend(&leaving);
         self.wait_open()?;
         // Other connections may have been broken before; their report shows it.
-        let state = lock(&self.shared);
+        let state = self.shared.lock();
         let failed = leaving.iter().filter(|slot| state.connections[**slot].has_ended()).count();
         drop(state);
         ensure!(failed == 0, "{failed} of {} could not be opened again: {}", leaving.len(), self.report());
@@ -209,10 +210,10 @@ impl Crowd {
     /// # Errors
     /// When the thread had to give up.
     pub fn close(mut self) -> Result<Report> {
-        lock(&self.shared).closing = true;
+        self.shared.lock().closing = true;
         // The report counts a connection that does not end as living.
         let _ = poll_until(self.patience, || {
-            let state = lock(&self.shared);
+            let state = self.shared.lock();
             Ok(state.failed.is_some() || state.connections.iter().all(Connection::has_ended))
         });
         self.ensure_kept()?;
@@ -222,7 +223,7 @@ impl Crowd {
     }
 
     fn stop(&mut self) {
-        lock(&self.shared).stop = true;
+        self.shared.lock().stop = true;
         if let Some(thread) = self.thread.take() {
             // A thread that panicked has poisoned the state, and printed its message on standard error.
             let _ = thread.join();
@@ -236,10 +237,6 @@ impl Drop for Crowd {
     }
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Main loop of the thread: it sends the bytes that are due, sleeps, and reads the answers.
 fn keep(netns: &Netns, load: Load, shared: &Mutex<State>) -> Result<()> {
     netns.enter()?;
@@ -251,7 +248,7 @@ fn keep(netns: &Netns, load: Load, shared: &Mutex<State>) -> Result<()> {
     let pause = load.every / u32::try_from(load.connections)?;
     let (mut due, mut turn, mut watched) = (Instant::now(), 0, Instant::now());
     loop {
-        let mut state = lock(shared);
+        let mut state = shared.lock();
         if state.stop {
             return Ok(());
         }
@@ -276,7 +273,7 @@ fn keep(netns: &Netns, load: Load, shared: &Mutex<State>) -> Result<()> {
 
         thread::sleep(STEP);
         let count = epoll.wait(&mut events, EpollTimeout::ZERO).unwrap_or(0);
-        let mut state = lock(shared);
+        let mut state = shared.lock();
         let now = Instant::now();
         for event in &events[..count] {
             if let Some(one) =

@@ -6,13 +6,14 @@ use std::fmt;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, Shutdown, SocketAddr, TcpStream};
 use std::os::fd::AsFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use onemac_testkit::Dice;
+use parking_lot::Mutex;
 
 use super::PORT;
 use super::socket::{self, make_room};
@@ -221,7 +222,7 @@ impl Newcomers {
             move || {
                 let every = Duration::from_secs(1) / per_second;
                 if let Err(error) = Source::run(&netns, every, seed, &shared) {
-                    lock(&shared).failed = Some(format!("{error:#}"));
+                    shared.lock().failed = Some(format!("{error:#}"));
                 }
             }
         })?;
@@ -235,12 +236,12 @@ impl Newcomers {
     /// When the thread had to give up.
     pub fn until(&self, moment: Instant) -> Result<Arrivals> {
         let through = poll_until(moment.saturating_duration_since(Instant::now()) + 3 * PATIENCE, || {
-            let state = lock(&self.shared);
+            let state = self.shared.lock();
             let passed = state.noted.is_some_and(|noted| noted > moment);
             let ended = passed && state.oldest.is_none_or(|oldest| oldest > moment);
             Ok(ended || state.failed.is_some())
         });
-        let state = lock(&self.shared);
+        let state = self.shared.lock();
         match &state.failed {
             Some(error) => Err(anyhow!("the newcomers' thread gave up: {error}")),
             None => through.map(|_| state.done.clone()),
@@ -252,23 +253,19 @@ impl Newcomers {
     /// # Errors
     /// When the thread had to give up.
     pub fn stop(self) -> Result<Arrivals> {
-        lock(&self.shared).last_call = true;
+        self.shared.lock().last_call = true;
         self.until(Instant::now())
     }
 }
 
 impl Drop for Newcomers {
     fn drop(&mut self) {
-        lock(&self.shared).stop = true;
+        self.shared.lock().stop = true;
         if let Some(thread) = self.thread.take() {
             // A thread that panicked has printed its message on standard error.
             let _ = thread.join();
         }
     }
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A newcomer that has not ended yet.
@@ -306,7 +303,7 @@ impl Source {
         let mut due = Instant::now();
         loop {
             {
-                let mut state = lock(shared);
+                let mut state = shared.lock();
                 if state.stop {
                     return Ok(());
                 }

@@ -152,8 +152,11 @@ async fn a_text_is_found_across_pieces_and_only_in_the_first_64_kib() {
 #[tokio::test]
 async fn over_tls_the_certificate_counts_first() {
     let authority = Authority::new();
-    let tls =
-        TlsOptions { name: Some("www.example".to_owned()), ca: Some(authority.file.0.clone()), verify: true };
+    let tls = TlsOptions {
+        name: Some("www.example".to_owned()),
+        ca: Some(authority.file.0.to_path_buf()),
+        verify: true,
+    };
     let kind =
         Check { host: Some("www.example"), body: Some("host: www.example"), ..check() }.kind(Some(tls));
     let port = certificates::serve(authority.server(&["www.example"]), |stream| answer(stream, OK)).await;

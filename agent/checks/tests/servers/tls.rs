@@ -7,7 +7,11 @@ const NAME: &str = "www.site.example";
 
 fn check(name: Option<&str>, ca: Option<&File>, verify: bool) -> CheckKind {
     CheckKind::Tls {
-        tls: TlsOptions { name: name.map(ToOwned::to_owned), ca: ca.map(|file| file.0.clone()), verify },
+        tls: TlsOptions {
+            name: name.map(ToOwned::to_owned),
+            ca: ca.map(|file| file.0.to_path_buf()),
+            verify,
+        },
     }
 }
 
@@ -103,7 +107,7 @@ async fn a_ca_file_that_is_none_is_told() {
     let said_so = said(authority.server(&[NAME]), &check(Some(NAME), Some(&empty), true)).await;
     assert!(said_so.starts_with("cannot read the certificates in /"), "{said_so}");
     assert!(said_so.ends_with(": there is none"), "{said_so}");
-    let gone = File(empty.0.with_extension("gone"));
-    let said_so = said(authority.server(&[NAME]), &check(Some(NAME), Some(&gone), true)).await;
+    std::fs::remove_file(&empty.0).unwrap();
+    let said_so = said(authority.server(&[NAME]), &check(Some(NAME), Some(&empty), true)).await;
     assert!(said_so.ends_with(": No such file or directory"), "{said_so}");
 }

@@ -32,7 +32,7 @@ struct Page {
 pub fn man(words: &[String], to: Option<&Path>) -> Result<()> {
     let pages = pages().map_err(Failure::failed)?;
     if let Some(directory) = to {
-        let cannot = |e| Failure::failed(format_args!("cannot write to {}: {e}", directory.display()));
+        let cannot = |e| failed!("cannot write to {}: {e}", directory.display());
         fs::create_dir_all(directory).map_err(cannot)?;
         for page in &pages {
             fs::write(directory.join(&page.file), &page.text).map_err(cannot)?;
@@ -46,9 +46,10 @@ pub fn man(words: &[String], to: Option<&Path>) -> Result<()> {
             format!("{}.8", words.join("-"))
         }
     };
-    let page = pages.iter().find(|page| page.file == file).ok_or_else(|| {
-        Failure::usage(format_args!("there is no command `{}`; `onemac --help` lists them", words.join(" ")))
-    })?;
+    let page = pages
+        .iter()
+        .find(|page| page.file == file)
+        .ok_or_else(|| usage!("there is no command `{}`; `onemac --help` lists them", words.join(" ")))?;
     stdout().write_all(&page.text).map_err(Failure::failed)
 }
 

@@ -74,10 +74,10 @@ pub fn top(run_dir: &Path) -> Result<()> {
     // The terminal is restored when this returns, also after a panic.
     let shown = panic::catch_unwind(AssertUnwindSafe(|| show(&mut board, &news, &tell, run_dir)));
     match shown {
-        Ok(shown) => shown.map_err(|e| Failure::failed(format_args!("the terminal is gone: {e}"))),
+        Ok(shown) => shown.map_err(|e| failed!("the terminal is gone: {e}")),
         Err(_) => {
             let said = PANIC.lock().map(|said| said.clone()).unwrap_or_default();
-            Err(Failure::failed(format_args!("`onemac top` has failed, the agent has not: {said}")))
+            Err(failed!("`onemac top` has failed, the agent has not: {said}"))
         }
     }
 }

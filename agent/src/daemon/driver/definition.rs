@@ -9,10 +9,9 @@ use onemac_decisions::refusal::Refusal;
 use onemac_definition::Definition;
 
 use super::Driver;
-use crate::daemon::transports::is_on;
 use crate::daemon::{applied, restart, run_files, secrets};
 use crate::failure::{Failure, Result};
-use crate::kernel::PathState;
+use crate::kernel::{PathState, addresses};
 use crate::messages::Warning;
 use crate::secret::Secrets;
 use crate::{clock, setup};
@@ -139,7 +138,8 @@ impl Driver {
     /// Tells the agent the name of its service device, and whether gossip has a network of its own.
     pub fn find_gossip(&mut self) {
         self.agent.definitions.device.clone_from(&self.path.name);
-        self.agent.exchange.set_own_network(!is_on(self.context.host.gossip.ip(), &self.path.name));
+        let mut here = addresses::of(Some(&self.path.name));
+        self.agent.exchange.set_own_network(!here.any(|address| address == self.context.host.gossip.ip()));
     }
 
     /// Fails if another agent could not continue this incarnation.
@@ -147,7 +147,7 @@ impl Driver {
         self.agent.ensure_restartable(clock::now(), setup::load_definition(&self.context.file).ok())?;
         // A program does not start while other programs' virtual services are in its way.
         if let Some(Warning { what, .. }) = self.context.warnings.standing("ipvs") {
-            return Err(Failure::failed(format_args!("{what}; put that right first")));
+            return Err(failed!("{what}; put that right first"));
         }
         self.reread_secrets().map(drop)
     }
@@ -183,7 +183,7 @@ impl Driver {
         self.context.warnings.events().hand_over(&self.context.run_dir, true);
         // An earlier release does not know of these routes, and its checks would ask other hosts.
         if std::env::current_exe().is_ok_and(|mine| mine != self.context.program) {
-            self.kernel.forget_ways_out().await;
+            self.kernel.links.forget_ways_out(&[]).await.unwrap_or_else(|error| tracing::warn!("{error}"));
         }
         restart::execute(&self.context.program, &self.context.host.name);
         self.context.warnings.events().hand_over(&self.context.run_dir, false);

@@ -97,7 +97,7 @@ impl Driver {
         if self.house.turn(now, &self.context, &self.kernel, state == HostState::Serving) {
             self.transports.count_refused(now, &mut self.agent.frames);
             self.transports.reach.set_members(reach::Members::of(&self.context.definition, &self.agent));
-            self.files.checkpoint.settle(now);
+            self.files.checkpoint.settle();
         }
     }
 

@@ -18,16 +18,11 @@ use crate::messages::CommandRequest;
 const SPEAKS_OF_SERVERS: u8 = 8;
 
 /// Operators who wait for an answer.
+#[derive(Default)]
 pub struct Requests {
     /// Those of commands, by the agent's numbers.
     commands: HashMap<u64, Answer>,
     pub restart: Restart,
-}
-
-impl Requests {
-    pub fn new() -> Self {
-        Requests { commands: HashMap::new(), restart: Restart::new() }
-    }
 }
 
 impl Driver {
@@ -36,12 +31,8 @@ impl Driver {
             Question::Backend(request, answer) => {
                 let said = self.real_servers.change(&self.context, request);
                 if said.is_ok() {
-                    let message = self.real_servers.message();
-                    self.agent
-                        .definitions
-                        .peers()
-                        .values()
-                        .for_each(|host| self.transports.send(host, &message));
+                    let (message, peers) = (self.real_servers.message(), self.agent.definitions.peers());
+                    peers.values().for_each(|host| self.transports.send(host, &message));
                 }
                 drop(answer.send(said));
             }
@@ -49,7 +40,7 @@ impl Driver {
                 let now = self.now();
                 self.requests.commands.insert(self.agent.command(now, host.as_deref(), command), answer);
             }
-            Question::Reload { meant, answer } => {
+            Question::Reload(meant, answer) => {
                 let said = self.reload(meant);
                 self.carry_out().await;
                 drop(answer.send(said));
@@ -141,7 +132,7 @@ impl Driver {
 
     pub(super) fn snapshot(&self) -> Snapshot<'_> {
         let Driver { agent, context, path, transports, probes, checks, real_servers, house, .. } = self;
-        let (now, scanner, xdp) = (clock::now(), &self.connections.scanner, self.kernel.xdp());
+        let (now, scanner, xdp) = (clock::now(), &self.connections.scanner, self.kernel.xdp.tell());
         Snapshot { now, context, agent, transports, scanner, checks, real_servers, house, probes, path, xdp }
     }
 }

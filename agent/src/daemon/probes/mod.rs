@@ -65,7 +65,7 @@ pub struct Probes {
     answer: Option<Answer>,
     tap: Tap,
     told: Sight,
-    answers: Answers,
+    pub answers: Answers,
 }
 
 impl Probes {
@@ -90,11 +90,6 @@ impl Probes {
         }
     }
 
-    /// Notes a machine that answers for a shared address, and that the core already knows.
-    pub fn answered_by(&mut self, now: Time, mac: [u8; 6]) {
-        self.answers.held_by(now, mac);
-    }
-
     /// Returns the time since a host's last probe.
     pub fn age(&self, now: Time, host: &str, version: IpVersion) -> Option<Duration> {
         self.seen.age(now, host, version)
@@ -111,7 +106,7 @@ impl Probes {
     ) -> Vec<Input> {
         let Self { answers, own, seen, .. } = self;
         own.follow(now, &path.name);
-        let next_hops = kernel.next_hops();
+        let next_hops = kernel.way_back.next_hops();
         // First, so that a host whose probes resume after a standstill has its answers already.
         let mut inputs = answers.turn(&Here { now, context, node, path, own, seen, next_hops });
         inputs.extend(self.look_for_probes(now, context, node, path, kernel));
@@ -130,7 +125,7 @@ impl Probes {
             return None;
         }
         self.next_turn = now + TURN;
-        kernel.doubt(path.index, self.answers.doubted(context, node));
+        kernel.way_back.doubt(&kernel.links, path.index, self.answers.doubted(context, node));
         let of = Of::new(&context.definition);
         if of != self.of {
             (self.seen, self.sockets) = (of.seen(now), Sockets::default());
@@ -168,7 +163,7 @@ impl Probes {
     }
 
     fn send(&mut self, now: Time, context: &Context, node: &Node, path: &PathState) {
-        if self.wire.as_ref().is_none_or(|wire| wire.index() != path.index || wire.went_down()) {
+        if self.wire.as_ref().is_none_or(|wire| !wire.is_on(path.index)) {
             // No protocol: the socket only sends.
             self.wire = PacketSocket::open(path.index, 0).ok();
         }

@@ -112,10 +112,7 @@ impl Probes {
         let loss = self.seen.loss().filter(|_| self.of.heartbeat < self.seen.interval);
         let where_to_look = "the cable, the switch port (its MTU too: large packets alone may get lost), and the card's errors (`ip -s link`)";
         let (what, advice) = match loss {
-            None => {
-                warnings.clear(LOSS);
-                return;
-            }
+            None => return warnings.clear(LOSS),
             Some(Loss::Here) => (
                 "a part of what others send to this host gets lost, and so do clients' packets".to_owned(),
                 format!("look at {where_to_look}, and at storm control"),

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use nix::ifaddrs::getifaddrs;
 use onemac_core::sight::{IpVersion, PerVersion};
 use onemac_core::time::Time;
+use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 
 use super::version_of;
 use crate::gossip::probe::Probe;
+use crate::kernel::addresses;
 use crate::secret::Key;
 use crate::warnings::Warnings;
 
@@ -104,9 +104,8 @@ fn listen(at: SocketAddr) -> io::Result<UdpSocket> {
 /// Own addresses of the host on the service device.
 #[derive(Default)]
 pub(super) struct Own {
-    found: Arc<Mutex<PerVersion<Vec<IpAddr>>>>,
-    /// Largest packet of the device, in bytes; 0 if unknown.
-    mtu: Arc<AtomicUsize>,
+    /// The addresses, and the largest packet of the device in bytes; 0 if that is unknown.
+    found: Arc<Mutex<(PerVersion<Vec<IpAddr>>, usize)>>,
     of: String,
     next: Time,
 }
@@ -118,12 +117,13 @@ impl Own {
             return;
         }
         (self.next, self.of) = (now + ADDRESSES, device.to_owned());
-        let (found, mtu, device) = (Arc::clone(&self.found), Arc::clone(&self.mtu), device.to_owned());
+        let (found, device) = (Arc::clone(&self.found), device.to_owned());
         tokio::task::spawn_blocking(move || {
             let read = std::fs::read_to_string(format!("/sys/class/net/{device}/mtu")).ok();
-            mtu.store(read.and_then(|text| text.trim().parse().ok()).unwrap_or(0), Ordering::Relaxed);
-            let Ok(PerVersion { v4, v6 }) = addresses(&device) else { return };
-            let found = &mut *found.lock().unwrap_or_else(PoisonError::into_inner);
+            let (v4, mut v6): (Vec<_>, Vec<_>) = addresses::of(Some(&device)).partition(IpAddr::is_ipv4);
+            v6.sort_by_key(|address| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local()));
+            let (found, mtu) = &mut *found.lock();
+            *mtu = read.and_then(|text| text.trim().parse().ok()).unwrap_or(0);
             // A host that loses its address goes on sending from it: the others would take missing probes for a fault of the
             // path.
             for (found, addresses) in [(&mut found.v4, v4), (&mut found.v6, v6)] {
@@ -136,29 +136,12 @@ impl Own {
 
     /// Returns the size of the device's largest frame, without a VLAN tag; 0 if it is unknown.
     pub(super) fn frame_size(&self) -> usize {
-        let mtu = self.mtu.load(Ordering::Relaxed);
+        let mtu = self.found.lock().1;
         if mtu > 0 { mtu.min(FRAME_MAX) + ETHERNET } else { 0 }
     }
 
     /// Returns an address that is no shared one.
     pub(super) fn address(&self, version: IpVersion, vips: &[IpAddr]) -> Option<IpAddr> {
-        let found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
-        found.of(version).iter().find(|address| !vips.contains(address)).copied()
+        self.found.lock().0.of(version).iter().find(|address| !vips.contains(address)).copied()
     }
-}
-
-/// Returns the addresses of a device, link-local ones last.
-fn addresses(device: &str) -> io::Result<PerVersion<Vec<IpAddr>>> {
-    let mut found: PerVersion<Vec<IpAddr>> = PerVersion::default();
-    for it in getifaddrs()?.filter(|it| it.interface_name == device) {
-        let Some(address) = it.address else { continue };
-        if let Some(v4) = address.as_sockaddr_in() {
-            found.v4.push(v4.ip().into());
-        }
-        if let Some(v6) = address.as_sockaddr_in6() {
-            found.v6.push(v6.ip().into());
-        }
-    }
-    found.v6.sort_by_key(|address| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local()));
-    Ok(found)
 }

@@ -11,6 +11,7 @@ use socket2::SockFilter;
 use crate::gossip::probe;
 use crate::kernel::PathState;
 use crate::kernel::packet::PacketSocket;
+use crate::kernel::packet_filter::{is, load, take};
 
 /// Time without a client's frame after which none are expected.
 const NOTHING: Duration = Duration::from_millis(500);
@@ -31,7 +32,7 @@ pub(super) struct Tap {
 impl Tap {
     /// Opens the tap while it is wanted, and reads the frames that have come.
     pub(super) fn follow(&mut self, now: Time, wanted: bool, path: &PathState, cluster_mac: [u8; 6]) {
-        if !wanted || self.open.as_ref().is_some_and(|(tap, _)| tap.index() != path.index) {
+        if !wanted || self.open.as_ref().is_some_and(|(tap, _)| !tap.is_on(path.index)) {
             *self = Tap::default();
         }
         if !wanted {
@@ -65,20 +66,13 @@ impl Tap {
 /// Filter that takes the beginning of each incoming frame to a MAC address.
 fn frames_to(mac: [u8; 6]) -> [SockFilter; 8] {
     let [a, b, c, d, e, f] = mac;
-    let load = |size: u32, from: i32| {
-        SockFilter::new((libc::BPF_LD | size | libc::BPF_ABS) as u16, 0, 0, from as u32)
-    };
-    let jump = |value: u32, yes: u8, no: u8| {
-        SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16, yes, no, value)
-    };
-    let take = |bytes: u32| SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, bytes);
     [
-        load(libc::BPF_W, libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE),
-        jump(libc::PACKET_OUTGOING.into(), 5, 0),
-        load(libc::BPF_W, 0),
-        jump(u32::from_be_bytes([a, b, c, d]), 0, 3),
-        load(libc::BPF_H, 4),
-        jump(u16::from_be_bytes([e, f]).into(), 0, 1),
+        load(4, (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE) as u32),
+        is(libc::PACKET_OUTGOING.into(), 5, 0),
+        load(4, 0),
+        is(u32::from_be_bytes([a, b, c, d]), 0, 3),
+        load(2, 4),
+        is(u16::from_be_bytes([e, f]).into(), 0, 1),
         take(LENGTH as u32),
         take(0),
     ]

@@ -308,7 +308,7 @@ impl Snapshot<'_> {
                 .map(|hosts| format!("a new definition was read on {hosts}, but not here")),
             "copy the file here and run `onemac reload`; the old definition is in force until then",
         );
-        let [forged, replayed, unknown, unreadable] = self.transports.refused();
+        let [forged, replayed, unknown, unreadable] = self.transports.refusals.of_late();
         let stranger = self.transports.socket.stranger().filter(|_| unknown > 0);
         let stranger = stranger.map(|address| format!(" (the last one from {address})")).unwrap_or_default();
         // Hosts with another definition send from addresses that ours does not have.

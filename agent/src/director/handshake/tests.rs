@@ -5,6 +5,7 @@
 
 use std::mem::MaybeUninit;
 use std::net::TcpListener;
+use std::net::UdpSocket;
 use std::thread;
 
 use nix::net::if_::if_nametoindex;
@@ -97,7 +98,7 @@ fn unwrap_all(socket: Socket, behind: usize, with_header: bool) {
             let packet: Vec<u8> = buffer[..length].iter().map(|byte| unsafe { byte.assume_init() }).collect();
             let header = if with_header { usize::from(packet[0] & 0x0f) * 4 } else { 0 };
             let frame = segment::frame(MacAddr([2, 0, 0, 0, 0, 9]), to, &packet[header + behind..]);
-            device.send(&frame.unwrap()).unwrap();
+            device.send(&frame).unwrap();
         }
     });
 }

@@ -4,9 +4,9 @@
 //! changes that set, apart from installations, which make the tables anew.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::IpAddr;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use onemac_core::time::Time;
 use onemac_rules::netlink::{Commits, Error, Netfilter as Rules, Renewed};
 use onemac_rules::{HERE, Lease, Renewal, Wanted};
+use parking_lot::Mutex;
 
 use super::{Request, Shared, ask_for_check};
 use crate::clock;
@@ -87,14 +88,14 @@ impl Keeper {
 
     /// Lets the kernel accept until this time and no longer; without a time it accepts nothing from now on.
     pub(super) fn keep(&self, until: Option<Time>) {
-        if std::mem::replace(&mut self.lock().until, until) != until {
+        if std::mem::replace(&mut self.terms.lock().until, until) != until {
             let _ = self.calls.send(Call::Look);
         }
     }
 
     /// Notes that the rules were installed anew for `wanted`; none: they do not stand.
     pub(super) fn installed(&self, wanted: Option<&Wanted>) {
-        let mut terms = self.lock();
+        let mut terms = self.terms.lock();
         (terms.renewal, terms.installs) = (wanted.map(Renewal::from), terms.installs + 1);
         if terms.renewal.is_some() {
             let _ = self.calls.send(Call::Look);
@@ -103,12 +104,12 @@ impl Keeper {
 
     /// Returns the number of installations so far.
     pub(super) fn installs(&self) -> u64 {
-        self.lock().installs
+        self.terms.lock().installs
     }
 
     /// Asks for [`Request::Renewed`] after the next renewal.
     pub(super) fn tell_once(&self) {
-        self.lock().awaited = true;
+        self.terms.lock().awaited = true;
     }
 
     /// Waits until the kernel has the wanted lease.
@@ -121,16 +122,8 @@ impl Keeper {
 
     /// Returns the rest of the wanted lease, by both clocks.
     pub(super) fn lease(&self) -> Option<Lease> {
-        left_until(self.lock().until?)
+        left_until(self.terms.lock().until?)
     }
-
-    fn lock(&self) -> MutexGuard<'_, Terms> {
-        lock(&self.terms)
-    }
-}
-
-fn lock(terms: &Mutex<Terms>) -> MutexGuard<'_, Terms> {
-    terms.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// State of the thread.
@@ -156,7 +149,7 @@ impl LeaseThread {
                 Call::Look => None,
             };
             let waiting = std::iter::once(first).chain(calls.try_iter()).filter_map(waits).last();
-            let installs = lock(&self.terms).installs;
+            let installs = self.terms.lock().installs;
             match (self.look(), waiting) {
                 (outcome, Some(answer)) => drop(answer.send(outcome)),
                 (Ok(()), None) => {}
@@ -168,7 +161,7 @@ impl LeaseThread {
     /// Gives the kernel the wanted lease.
     fn look(&mut self) -> Result<(), Error> {
         let (until, renewal) = {
-            let terms = lock(&self.terms);
+            let terms = self.terms.lock();
             (terms.until, terms.renewal.clone())
         };
         self.notice_clock_steps();
@@ -193,7 +186,7 @@ impl LeaseThread {
                     // Without it, own programs ask other hosts.
                     let _ = say_awake(vip);
                 }
-                if std::mem::take(&mut lock(&self.terms).awaited) {
+                if std::mem::take(&mut self.terms.lock().awaited) {
                     let _ = self.requests.send(Request::Renewed);
                 }
                 Ok(())
@@ -212,8 +205,7 @@ impl LeaseThread {
     fn tell_how(&mut self, renewed: Renewed, device: &str) {
         self.commits = if renewed == Renewed::ByCommit { self.commits + 1 } else { 0 };
         if self.commits < COMMITS {
-            self.shared.warnings.clear(RENEWAL);
-            return;
+            return self.shared.warnings.clear(RENEWAL);
         }
         let what = format!(
             "each renewal of the lease is an nftables transaction: frames that this host sends itself on {device} do not \
@@ -238,8 +230,7 @@ impl LeaseThread {
 
 /// Tells the rules for own programs that the agent lives, by the mark of a packet that stays on this host.
 fn say_awake(vip: IpAddr) -> io::Result<()> {
-    let any: IpAddr = if vip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0))?;
+    let socket = crate::kernel::addresses::socket_for(vip)?;
     setsockopt(&socket, sockopt::Mark, &HERE)?;
     socket.send_to(&[], (vip, DISCARD)).map(drop)
 }

@@ -31,7 +31,7 @@ pub(super) struct State {
     /// Part of [`Wanted::elsewhere`] that stays after the next renewal of the lease. Packets that the kernel is already treating
     /// as an heir's must still find the rest.
     stays: Option<BTreeSet<(IpAddr, u16)>>,
-    lease: Keeper,
+    pub(super) lease: Keeper,
     /// Reason why the kernel has refused the wanted rules; it holds others.
     refused: Option<String>,
     repairs: u64,
@@ -85,11 +85,6 @@ impl State {
         let state = State { rules, wanted, stays, lease, refused: None, repairs: 0, shared, sieve };
         state.await_renewal();
         Ok((state, leftover))
-    }
-
-    /// Returns the handle on the lease's thread.
-    pub(super) fn keeper(&self) -> Keeper {
-        self.lease.clone()
     }
 
     pub(super) fn serve(
@@ -285,8 +280,7 @@ impl State {
         // Hosts relay the packets of slices on the move.
         senders.retain(|mac| self.wanted.probes.as_ref().is_none_or(|probes| !probes.hosts.contains(mac)));
         let Some(first) = senders.first() else {
-            self.shared.warnings.clear(MISDIRECTED);
-            return;
+            return self.shared.warnings.clear(MISDIRECTED);
         };
         self.shared.warnings.raise(
             MISDIRECTED,
@@ -329,7 +323,7 @@ impl State {
         let refused = how(&mut self.rules, &ruleset(&wanted)).err().map(|error| error.to_string());
         self.lease.installed(Some(&self.wanted).filter(|_| refused.is_none()));
         let turns = refused.is_some() != self.refused.is_some();
-        if let Some(why) = &refused {
+        if refused.is_some() {
             self.sieve.stop();
             let gate = self.shared.gate.close(&self.wanted.vips);
             if let Err(error) = gate {
@@ -337,15 +331,12 @@ impl State {
                     "cannot take the shared device down, although its rules do not stand: {error}"
                 );
             }
-            self.shared.warnings.raise(
-                "rules",
-                format!("the kernel does not hold this host's rules: {why}"),
-                "the shared device is down until it does; the agent tries again every second",
-            );
         } else {
             self.sieve.follow(&self.wanted);
-            self.shared.warnings.clear("rules");
         }
+        let what = refused.as_ref().map(|why| format!("the kernel does not hold this host's rules: {why}"));
+        let advice = "the shared device is down until it does; the agent tries again every second";
+        self.shared.warnings.set("rules", what, advice);
         self.refused = refused;
         if turns {
             self.shared.turned.notify_one();
@@ -356,12 +347,8 @@ impl State {
     /// Checks the rules once more, so that the gate never opens on an old result.
     fn open_gate(&mut self) -> std::result::Result<(), String> {
         self.check();
-        match &self.refused {
-            Some(why) => Err(why.clone()),
-            None => {
-                self.shared.gate.open().map_err(|error| format!("cannot bring the shared device up: {error}"))
-            }
-        }
+        self.refused.clone().map_or(Ok(()), Err)?;
+        self.shared.gate.open().map_err(|error| format!("cannot bring the shared device up: {error}"))
     }
 }
 
@@ -456,7 +443,7 @@ mod tests {
         let rest = || Service::everything("default", true);
         let services: Vec<Service> = (0..8).map(|n| service(n, BTreeMap::new())).chain([rest()]).collect();
         let mut state = opened(Wanted { slices: 4096, services, ..wanted() });
-        let (keeper, renewed) = (state.keeper(), state.shared.renewed.clone());
+        let (keeper, renewed) = (state.lease.clone(), state.shared.renewed.clone());
         let (done, ended) = mpsc::channel::<()>();
         let renewing = std::thread::spawn(move || {
             let mut renewals = 0;

@@ -132,7 +132,7 @@ impl Answers {
     }
 
     /// Notes a machine that answers for a shared address, and that the core already knows.
-    pub(super) fn held_by(&mut self, now: Time, mac: [u8; 6]) {
+    pub fn held_by(&mut self, now: Time, mac: [u8; 6]) {
         (self.holder, self.told.1) = (Some((now, mac)), Some(mac));
     }
 
@@ -229,9 +229,7 @@ impl Answers {
             }
             let interval = if joins { JOINING } else { QUESTIONS[usize::from(Some(version) != first)] };
             if question.dialogue.ask(here.now, interval) {
-                request((MacAddr(here.path.mac), asker), *vip, None)
-                    .iter()
-                    .for_each(|frame| wire.send(frame));
+                wire.send(request((MacAddr(here.path.mac), asker), *vip, None));
                 if question.owner.is_none() {
                     // No host has to answer this question.
                     question.dialogue.answered();
@@ -250,9 +248,7 @@ impl Answers {
             if router.dialogue.ask(here.now, interval) {
                 // Another machine may have taken the place of a silent router.
                 let mac = router.mac.filter(|_| !router.dialogue.is_silent());
-                request((MacAddr(here.path.mac), own), *address, mac)
-                    .iter()
-                    .for_each(|frame| wire.send(frame));
+                wire.send(request((MacAddr(here.path.mac), own), *address, mac));
             }
         }
     }
@@ -272,8 +268,7 @@ impl Answers {
             let vip = definition.vips.iter().find(|vip| version_of(vip) == version);
             let own = here.own.address(version, &definition.vips).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
             let own = (MacAddr(here.path.mac), own);
-            let frame = vip.and_then(|vip| proof(own, *vip, definition.mac.octets().into()));
-            frame.iter().for_each(|frame| wire.send(frame));
+            wire.send(vip.and_then(|vip| proof(own, *vip, definition.mac.octets().into())));
         }
     }
 
@@ -303,6 +298,7 @@ impl Answers {
         // Hosts with other files are named as such; their first report may come after their answer.
         self.stranger
             .take_if(|(at, it)| here.now.since(*at) >= STANDS || here.node.is_of_unnamed_host(it.mac));
+        let fault = |Warning { what, advice, .. }| Fault { what, advice };
         let known = self.routers.iter().filter(|(_, router)| router.mac.is_some());
         Findings {
             stranger: self.stranger.as_ref().map(|(_, stranger)| stranger.clone()),
@@ -325,10 +321,6 @@ impl Answers {
         let answer = (&definition.vips[..], definition.mac.octets().into());
         self.stand_in.follow(is_ours, (path.index, MacAddr(path.mac)), answer, wire, is_unanswered);
     }
-}
-
-fn fault(Warning { what, advice, .. }: Warning) -> Fault {
-    Fault { what, advice }
 }
 
 /// Returns the hosts that serve and that clients reach, this one included.
@@ -356,8 +348,5 @@ fn asker(here: &Here<'_>, version: IpVersion) -> Option<(IpAddr, Option<String>)
         |asker| owner(here, asker).filter(|owner| *owner != here.context.host.name).map(str::to_owned);
     let askers = own.into_iter().chain(none);
     let answered = askers.clone().find_map(|asker| Some((asker, Some(owner(asker)?))));
-    match answered.filter(|_| here.node.is_settled()) {
-        Some(asker) => Some(asker),
-        None => askers.clone().next().map(|asker| (asker, None)),
-    }
+    answered.filter(|_| here.node.is_settled()).or_else(|| askers.clone().next().map(|asker| (asker, None)))
 }

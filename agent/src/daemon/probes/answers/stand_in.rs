@@ -32,18 +32,14 @@ impl StandIn {
         wire: &Wire,
         is_unanswered: impl Fn(IpAddr) -> bool,
     ) {
-        if !is_ours
-            || self.questions.as_ref().is_some_and(|socket| socket.index() != index || socket.went_down())
-        {
-            self.questions = None;
-        }
+        self.questions.take_if(|socket| !is_ours || !socket.is_on(index));
         if is_ours && self.questions.is_none() {
             self.questions = questions(index).ok();
         }
         for frame in self.questions.iter().flat_map(frames) {
             let Some((asker, vip)) = asked(&frame).filter(|(_, vip)| vips.contains(vip)) else { continue };
             if asker.0 != mac && is_unanswered(asker.1) {
-                reply(mac, (vip, cluster_mac), asker).iter().for_each(|frame| wire.send(frame));
+                wire.send(reply(mac, (vip, cluster_mac), asker));
             }
         }
     }

@@ -25,15 +25,10 @@ pub struct Wire {
 
 impl Wire {
     pub fn open(index: u32) -> io::Result<Self> {
-        let of_arp = [load(2, 20), is(REPLY, 0, 1), take(LENGTH as u32), take(0)];
-        let advertisements = [
-            load(1, 20),
-            is(ICMPV6, 0, 3),
-            load(1, 54),
-            is(ADVERTISEMENT, 0, 1),
-            take(LENGTH as u32),
-            take(0),
-        ];
+        let (yes, no) = (|| take(LENGTH as u32), || take(0));
+        let of_arp = [load(2, 20), is(REPLY, 0, 1), yes(), no()];
+        let advertisements =
+            [load(1, 20), is(ICMPV6, 0, 3), load(1, 54), is(ADVERTISEMENT, 0, 1), yes(), no()];
         Ok(Wire {
             arp: PacketSocket::open_for(index, libc::ETH_P_ARP as u16, &of_arp)?,
             advertisements: PacketSocket::open_for(index, libc::ETH_P_IPV6 as u16, &advertisements)?,
@@ -41,7 +36,7 @@ impl Wire {
     }
 
     pub fn is_on(&self, index: u32) -> bool {
-        self.arp.index() == index && !self.arp.went_down() && !self.advertisements.went_down()
+        self.arp.is_on(index) && self.advertisements.is_on(index)
     }
 
     /// Returns the frames that have come.
@@ -50,8 +45,8 @@ impl Wire {
     }
 
     /// Sends a frame. A failure, by a full queue or a device that is down, is ignored: clients get no answer then either.
-    pub fn send(&self, frame: &[u8]) {
-        let _ = self.arp.send(frame);
+    pub fn send(&self, frame: Option<Vec<u8>>) {
+        let _ = frame.map(|frame| self.arp.send(&frame));
     }
 }
 

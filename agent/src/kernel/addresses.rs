@@ -1,0 +1,23 @@
+//! This machine's IP addresses, for callers without a runtime.
+
+use std::io;
+use std::net::{IpAddr, UdpSocket};
+
+use nix::sys::socket::SockaddrStorage;
+
+pub fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
+    let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
+    v4.or(address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip())))
+}
+
+/// Returns the addresses of a device, or of all; none if they cannot be listed.
+pub fn of(device: Option<&str>) -> impl Iterator<Item = IpAddr> {
+    let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    all.filter(move |it| device.is_none_or(|name| it.interface_name == name))
+        .filter_map(|it| ip(&it.address?))
+}
+
+/// Opens a socket for datagrams to this address.
+pub fn socket_for(to: IpAddr) -> io::Result<UdpSocket> {
+    UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })
+}

@@ -1,0 +1,82 @@
+//! What all users of rtnetlink share: connections, attributes of messages, failures.
+
+use std::net::IpAddr;
+
+use netlink_packet_route::AddressFamily;
+use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
+use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
+use nix::errno::Errno;
+use onemac_rules::MacAddr;
+use rtnetlink::{Handle, RouteMessageBuilder};
+
+use crate::failure::{Failure, Result};
+
+/// Protocol of our routes and rules. systemd-networkd removes those of any other whenever it starts.
+pub const OURS: RouteProtocol = RouteProtocol::Kernel;
+
+/// Returns the value of the first attribute of this kind in a list.
+macro_rules! attribute {
+    ($list:expr, $kind:path) => {
+        $list.iter().find_map(|attribute| if let $kind(value) = attribute { Some(value) } else { None })
+    };
+}
+pub(crate) use attribute;
+
+/// Opens a connection, which the present runtime serves.
+pub fn connect() -> Result<Handle> {
+    let (connection, handle, _) = rtnetlink::new_connection().map_err(cannot!("open a netlink socket"))?;
+    tokio::spawn(connection);
+    Ok(handle)
+}
+
+pub fn family(is_ipv4: bool) -> AddressFamily {
+    if is_ipv4 { AddressFamily::Inet } else { AddressFamily::Inet6 }
+}
+
+/// Returns the IP address that a route names.
+pub fn ip(address: &RouteAddress) -> Option<IpAddr> {
+    match *address {
+        RouteAddress::Inet(v4) => Some(v4.into()),
+        RouteAddress::Inet6(v6) => Some(v6.into()),
+        _ => None,
+    }
+}
+
+/// Returns the beginning of a route to one address.
+pub fn route_to(address: IpAddr) -> Result<RouteMessage> {
+    let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, host_prefix(&address));
+    Ok(route.map_err(Failure::failed)?.build())
+}
+
+/// Returns the prefix length of a single address.
+pub fn host_prefix(address: &IpAddr) -> u8 {
+    if address.is_ipv4() { 32 } else { 128 }
+}
+
+pub fn destination(route: &RouteMessage) -> Option<IpAddr> {
+    ip(attribute!(route.attributes, RouteAttribute::Destination)?)
+}
+
+/// Whether a route, or one of its next hops, with these attributes leads through a gateway.
+pub fn has_gateway(attributes: &[RouteAttribute]) -> bool {
+    attributes.iter().any(|a| matches!(a, RouteAttribute::Gateway(_) | RouteAttribute::Via(_)))
+}
+
+pub fn mac(neighbour: &NeighbourMessage) -> Option<MacAddr> {
+    attribute!(neighbour.attributes, NeighbourAttribute::LinkLayerAddress)?[..].try_into().ok().map(MacAddr)
+}
+
+pub fn errno(error: &rtnetlink::Error) -> Errno {
+    match error {
+        rtnetlink::Error::NetlinkError(message) => Errno::from_raw(-message.raw_code()),
+        _ => Errno::UnknownErrno,
+    }
+}
+
+pub fn netlink_failure(what: &str, error: &rtnetlink::Error, advice: &str) -> Failure {
+    let advice = match errno(error) {
+        Errno::EPERM | Errno::EACCES => "this needs root, or CAP_NET_ADMIN and CAP_NET_RAW",
+        _ => advice,
+    };
+    failed!("cannot {what}: {error}; {advice}")
+}
