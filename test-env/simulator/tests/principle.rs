@@ -477,3 +477,24 @@ fn a_cluster_waits_for_a_foreign_owner_and_a_host_whose_answers_vanish_yields() 
     passes(&mut world, 3000);
     assert_eq!((owned(&world)[0], owned(&world).iter().sum()), (0, 16));
 }
+
+/// The host's word that it stays aside comes late, so the others may lose their slices, but not for good. Where no router tells
+/// it of its trouble, it may be the one that serves afterwards.
+#[test]
+fn after_a_host_has_become_late_both_ways_all_slices_are_served_again() {
+    let bursts = |burst_ms| Damage { burst_ms, ..Damage::default() };
+    let plan = [at(4000, Fault::Port { host: 1, into: bursts(687), out: bursts(535), ms: 60_000 })];
+    for seed in 60..100 {
+        let config = Config { seed, router: seed % 2 == 1, ..config(4, Partition::Serve) };
+        let mut world = World::new(config.clone(), &plan, Checks::new(&config, &plan));
+        passes(&mut world, 12_000);
+        for _ in 0..20 {
+            passes(&mut world, 200);
+            let owned = owned(&world);
+            assert!(
+                owned.iter().sum::<u32>() == 16 && (owned[1] == 0 || !config.router),
+                "{seed}: {owned:?}"
+            );
+        }
+    }
+}

@@ -39,9 +39,10 @@ pub struct Share {
     armed: bool,
     /// Hosts that must not lose anything now.
     whole: Hosts,
-    /// Faults that may cost other hosts their leases, and the leases that each has lost; nothing else is checked in such a run.
+    /// Number of faults that may cost other hosts their slices; nothing else is checked in such a run.
     costly: usize,
-    lost: BTreeMap<usize, usize>,
+    /// Number of times that each host has lost its slices, and whether it has had none since.
+    lost: BTreeMap<usize, (usize, bool)>,
     /// Time of the last beginning or end of a fault.
     stirred: At,
     /// For each unserved slice, since when it is, and whether it belongs to the faulty host's share.
@@ -135,9 +136,11 @@ impl Share {
             // It hands over what it has, and then waits for the others' definition.
             self.ends(host);
         }
+        self.lost.entry(host).or_default().1 &=
+            !matches!(decision, Decision::SlicesMoved { acquired: 1.., .. });
         if matches!(decision, Decision::Started { .. }) && self.spares(host) {
-            let lost = self.lost.entry(host).or_default();
-            *lost += 1;
+            let (lost, is_empty) = self.lost.entry(host).or_default();
+            *lost += usize::from(!std::mem::replace(is_empty, true));
             if *lost > self.costly {
                 self.breaks(now, format!("{} begins a new incarnation", name(host)));
             }
