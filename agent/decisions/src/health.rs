@@ -37,6 +37,8 @@ struct Checked {
     why: String,
     /// Whether the core knows the service as held out, instead of its last error.
     held_out: bool,
+    /// Whether the core may have the error of a former check, or of a former agent.
+    outdated: bool,
 }
 
 /// Health of this host's services.
@@ -107,7 +109,8 @@ impl Healths {
                     (Health::new(rules, now), UNTRIED.into(), false)
                 }
             };
-            self.checked.insert(service.name.clone(), Checked { health, why, held_out });
+            let outdated = !health.is_well();
+            self.checked.insert(service.name.clone(), Checked { health, why, held_out, outdated });
         }
         inputs.extend(before.into_keys().map(is_well));
         // Those with a check count as ill until it has a result.
@@ -125,15 +128,15 @@ impl Healths {
             checked.why = why;
         }
         if change.is_some() {
-            checked.held_out = false;
+            (checked.held_out, checked.outdated) = (false, false);
             return told(&service, change, &checked.why, &mut self.returning, at);
         }
         // Otherwise the other hosts would go on showing the old error, or that the service answers.
         let held_out = checked.health.is_held(at);
-        let turns =
-            if checked.held_out { !checked.health.is_well() && checked.health.fails() } else { held_out };
+        let fails = !checked.health.is_well() && checked.health.fails();
+        let turns = if checked.held_out { fails } else { held_out || (fails && checked.outdated) };
         turns.then(|| {
-            checked.held_out = held_out;
+            (checked.held_out, checked.outdated) = (held_out, false);
             is_ill(&service, if held_out { HELD_OUT } else { &checked.why })
         })
     }
@@ -248,7 +251,8 @@ mod tests {
     fn a_service_that_is_held_out_is_said_to_answer_again_and_one_failure_later_is_no_news() {
         let rules = Rules { interval: Duration::from_secs(1), fall: 2, rise: 2 };
         let health = Health::new(rules, Time::default());
-        let checked = [("dns".to_owned(), Checked { health, why: UNTRIED.into(), held_out: false })].into();
+        let checked = Checked { health, why: UNTRIED.into(), held_out: false, outdated: false };
+        let checked = [("dns".to_owned(), checked)].into();
         let mut healths = Healths { checked, ..Healths::default() };
         let mut second = 0;
         let mut tell = |results: &str| -> Vec<String> {
@@ -273,5 +277,21 @@ mod tests {
         assert_eq!(tell("++--++"), [HELD_OUT, "refused", HELD_OUT]);
         assert_eq!(tell("++"), ["well"]);
         assert_eq!(tell("-+-+++"), [""; 0]);
+    }
+
+    #[test]
+    fn a_check_that_goes_on_failing_after_a_reload_tells_its_new_error_once() {
+        let text = "{ cluster: c, secret_file: s, vips: [192.0.2.53],
+            hosts: [{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }],
+            services: [{ name: web, ports: [80], check: { type: tcp, fall: 2 } }] }";
+        let (definition, now) = (onemac_definition::parse("", text).unwrap(), Time::default());
+        let fail = |healths: &mut Healths, why: &str| -> Vec<Input> {
+            (0..4).filter_map(|_| healths.checked(now, "web".into(), Err(why.into()))).collect()
+        };
+        let mut healths = Healths::default();
+        healths.follow_checks(now, &definition, None);
+        assert_eq!(fail(&mut healths, "port 8000 refuses"), [is_ill("web", "port 8000 refuses")]);
+        healths.follow_checks(now, &definition, Some(&["web".into()].into()));
+        assert_eq!(fail(&mut healths, "port 80 is silent"), [is_ill("web", "port 80 is silent")]);
     }
 }
