@@ -145,9 +145,11 @@ pub(crate) fn carry_out(
             return Err(format!("a weight is 0 to 100, not {weight}"));
         }
         AdminCommand::Weight { weight } => {
-            let nobodys =
-                if weight == 0 { another_serves(definitions, node, now, None)? } else { String::new() };
-            Effect::Core(Input::Weight(weight), format!("{me} has the weight {weight}{nobodys}"))
+            let cost = match weight {
+                0 => another_serves(definitions, node, now, None)? + &leaves_sessions(definitions, None),
+                _ => String::new(),
+            };
+            Effect::Core(Input::Weight(weight), format!("{me} has the weight {weight}{cost}"))
         }
         AdminCommand::Apply { definition, force } => {
             definitions.admit_text(node, &definition, force, is_own)?;
@@ -171,7 +173,7 @@ const SESSIONS: [u16; 5] = [443, 500, 1194, 4500, 5060];
 /// TCP ports of programs whose sessions open further connections: FTP, with and without TLS, and PostgreSQL.
 const FURTHER_CONNECTIONS: [u16; 3] = [21, 990, 5432];
 
-/// Describes the sessions that a drain breaks: their state stays on this host, while their datagrams or new connections go to
+/// Describes the sessions that a drain or weight 0 breaks: their state stays on this host, while their datagrams or new connections go to
 /// another one.
 fn leaves_sessions(definitions: &Definitions, service: Option<&str>) -> String {
     let names = |protocol, ports: &[u16], is_safe: fn(&Service) -> bool| {
