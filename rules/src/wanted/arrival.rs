@@ -32,7 +32,7 @@ impl Plan<'_> {
             elements: self.inside(),
         });
         sets.extend(self.probed("to the input rules"));
-        sets.extend(self.untracked_sets());
+        sets.extend(self.untracked_set());
         sets.extend(self.addresses_of_services());
         sets.extend(self.marking_sets());
         sets.extend(self.nat_sets());

@@ -2,7 +2,7 @@
 //! answer to the kernel's IPVS, for connections that they open themselves.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::IpAddr;
 
 use super::{
     IPPROTO_ICMPV6, Plan, Service, VIPS4, VIPS6, accept, chain, drop, goto, hooked, rule, sets::fixed,
@@ -17,9 +17,6 @@ const MARK: u32 = u32::from_be_bytes(*b"onem");
 const KNOWN: &str = "known";
 /// Set of ports of services that conntrack is not to see, where that is not told by the protocol alone.
 const UNTRACKED: &str = "untracked";
-
-/// Set of this host's address and port for gossip.
-const GOSSIP: &str = "gossip";
 
 /// Priorities just behind conntrack, which is at -200, and before it, where packets are excluded from it
 /// (linux/netfilter_ipv4.h).
@@ -40,28 +37,12 @@ impl Plan<'_> {
         self.tracked || self.has_answers_to_ipvs() && self.datagrams_tracked()
     }
 
-    /// Sets that identify the packets that conntrack is not to see.
-    pub(super) fn untracked_sets(&self) -> Vec<Set> {
-        let sets = || self.untracked_set().into_iter().chain(self.gossip_set());
-        if self.knows_services() { sets().collect() } else { Vec::new() }
-    }
-
     /// Ports of services whose packets are not tracked.
-    fn untracked_set(&self) -> Option<Set> {
+    pub(super) fn untracked_set(&self) -> Option<Set> {
         let ports = self.untracked_ports();
         let why = "Ports of services whose packets are not tracked.";
-        (!ports.is_empty())
+        (self.knows_services() && !ports.is_empty())
             .then(|| fixed(UNTRACKED, KeyType::ProtocolPort, ports, "ports that are not tracked", why))
-    }
-
-    /// Address and port of this host's gossip.
-    fn gossip_set(&self) -> Option<Set> {
-        let (kind, key) = match self.wanted.gossip? {
-            SocketAddr::V4(v4) => (KeyType::Ipv4Port, Key::Ipv4Port(*v4.ip(), v4.port())),
-            SocketAddr::V6(v6) => (KeyType::Ipv6Port, Key::Ipv6Port(*v6.ip(), v6.port())),
-        };
-        let why = "This host's address and port for gossip.";
-        Some(fixed(GOSSIP, kind, vec![key], "this host's gossip", why))
     }
 
     pub(super) fn tracking(&self) -> [Chain; 2] {
@@ -217,11 +198,19 @@ impl Plan<'_> {
             untracked(address6, VIPS6, IPPROTO_ICMPV6);
         }
         if let Some(gossip) = self.wanted.gossip {
-            let address = if gossip.is_ipv4() { address4 } else { address6 };
+            let (field, address) = match gossip.ip() {
+                IpAddr::V4(v4) => (address4, Value::Ipv4(v4)),
+                IpAddr::V6(v6) => (address6, Value::Ipv6(v6)),
+            };
             rules.push(rule(
                 "Gossip: a full table of conntrack is not to cut this host off from the others.",
                 "gossip",
-                vec![Statement::In(Expr::FieldPair(address, gossip_port), GOSSIP.into()), Statement::NoTrack],
+                vec![
+                    // The port first: every packet of the host comes here, and few get past it.
+                    Statement::Compare(Expr::Field(gossip_port), Op::Eq, Value::Number2(gossip.port())),
+                    Statement::Compare(Expr::Field(field), Op::Eq, address),
+                    Statement::NoTrack,
+                ],
             ));
         }
         rules
