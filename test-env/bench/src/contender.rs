@@ -1,7 +1,7 @@
 //! The rules that are measured: the target of their frames, and how they are loaded and removed.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -261,25 +261,33 @@ const SINK: &str =
     "table inet sink {\n chain input {\n  type filter hook input priority 100; policy drop;\n }\n}\n";
 
 /// The product's rules that accept packets, with and without connection tracking; and no rules, to compare.
-pub fn accepting() -> Vec<Contender> {
+///
+/// # Errors
+/// If one of the `files` with further rules cannot be read.
+pub fn accepting(files: &[PathBuf]) -> Result<Vec<Contender>> {
     let all = |state, tracked| {
         let slices = (0..SLICES).map(|n| (n, state)).collect();
         of_services(vec![Service { slices, ..Service::everything("default", tracked) }])
     };
-    [
+    let built_in = [
         ("no rules", "nothing but the end that all have", String::new()),
         ("own, untracked", "no connection is followed", all(SliceState::Own, false)),
         ("own", "connections are followed", all(SliceState::Own, true)),
         ("shared", "a slice that has come lately", all(SliceState::Shared, true)),
     ]
-    .map(|(name, what, text)| Contender {
-        // The device itself has the address here.
-        mac: DEVICE_MAC,
-        share: Share::None,
-        witness: Witness::Input,
-        ..Contender::new(name, what, Rules::Nft(text + SINK))
-    })
-    .into()
+    .map(|(name, what, text)| Ok(Contender::new(name, what, Rules::Nft(text))));
+    let accepting = |mut contender: Contender| {
+        if let Rules::Nft(text) = &mut contender.rules {
+            // Without rules a frame must come to the device's own address. With them, such a frame costs more: it is noted.
+            if text.is_empty() {
+                contender.mac = DEVICE_MAC;
+            }
+            *text += SINK;
+        }
+        Contender { share: Share::None, witness: Witness::Input, ..contender }
+    };
+    let tried = files.iter().map(|file| Contender::from_file(file));
+    built_in.into_iter().chain(tried).map(|contender| contender.map(accepting)).collect()
 }
 
 /// All other contenders. Needs the namespace, to see whether the kernel has xt_cluster.

@@ -44,6 +44,8 @@ impl Lab {
         for line in [
             "link set lo up",
             "link add service address 02:00:00:00:00:11 type veth peer name far",
+            // Older kernels refuse a chain for a device that is not there.
+            "link add onemac0 type veth peer name unused",
             "link set far arp off addrgenmode none up",
             "link set service addrgenmode none up",
             "addr add 192.0.2.11/24 dev service",

@@ -60,7 +60,8 @@ struct Args {
     /// Measure packets that are accepted: the cost of connection tracking. No promises.
     #[arg(long)]
     accepted: bool,
-    /// Also measure this nft file (device "service"; it must let some of 10.0.0.0/8 pass and drop others).
+    /// Also measure this nft file (device "service"; it must let some of 10.0.0.0/8 pass and drop others, or with
+    /// --accepted all).
     #[arg(long = "try", value_name = "FILE")]
     tries: Vec<PathBuf>,
 }
@@ -93,7 +94,7 @@ fn run(args: &Args) -> Result<bool> {
     if args.accepted {
         let lab = Lab::enter()?;
         lab::pin(args.core)?;
-        let figures = measure::accepted(&lab, &contender::accepting(), effort)?;
+        let figures = measure::accepted(&lab, &contender::accepting(&args.tries)?, effort)?;
         let outcome = report::Outcome { figures, promises: Vec::new(), effort, judged: false };
         if args.json {
             say!("{}", outcome.json()?);
