@@ -29,6 +29,14 @@ fn holds_a_lease(host: &Host) -> Result<bool> {
     Ok(set.contains("expires"))
 }
 
+#[test]
+fn hosts_with_a_slow_heartbeat_serve() -> Result<()> {
+    let _alone = ALONE.lock();
+    let mut plan = Plan::hosts(3).lease("8s");
+    plan.definition.heartbeat = Some("1s".into());
+    ensure_served(&Lab::start(&plan)?, "with a heartbeat of a second")
+}
+
 /// A program that reads a large ruleset starts over at every commit.
 #[test]
 fn an_agent_that_goes_on_renewing_commits_nothing() -> Result<()> {

@@ -16,7 +16,7 @@ pub type Answers = u8;
 
 /// Returns the time for the answers of a round, short enough that a host in trouble reports it before the others' leases end.
 pub fn window(timing: &Timing) -> Duration {
-    (timing.lease.saturating_sub(timing.heartbeat * 5) / 2).clamp(timing.heartbeat / 2, LONGEST)
+    (timing.lease.saturating_sub(timing.heartbeat * 5) / 2).max(timing.heartbeat / 2).min(LONGEST)
 }
 
 /// Whether a round proves that this host hears others and is heard: one machine has answered most requests. `None` if none was
@@ -29,6 +29,15 @@ pub fn verdict(answers: impl IntoIterator<Item = Answers>) -> Option<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_timing_that_a_definition_allows_has_a_window() {
+        let ms = Duration::from_millis;
+        let cases = [(10, 50, 5), (100, 500, 50), (100, 800, 150), (1000, 5000, 400), (10_000, 60_000, 400)];
+        for (heartbeat, lease, expected) in cases {
+            assert_eq!(window(&Timing { heartbeat: ms(heartbeat), lease: ms(lease) }), ms(expected));
+        }
+    }
 
     #[test]
     fn one_machine_that_answers_most_questions_is_enough() {
