@@ -92,7 +92,7 @@ pub fn whole(config: &Config) -> World {
     world
 }
 
-/// Returns a cluster in which no agent runs, and no kernel has a state.
+/// Returns a cluster whose agents have crashed, and whose leases have run out.
 pub fn asleep(config: &Config) -> World {
     let mut world = World::new(config.clone(), &[], Checks::new(config, &[]));
     passes(&mut world, 2000);

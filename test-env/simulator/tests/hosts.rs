@@ -33,8 +33,20 @@ fn hold(world: &World, host: usize) -> Option<HoldReason> {
 #[test]
 fn hosts_that_start_together_serve_as_soon_as_all_have_been_heard() {
     let mut world = asleep(&serve(4));
+    // The machines have booted.
+    world.hosts.iter_mut().for_each(|host| host.kernel.holds = Default::default());
     (0..4).for_each(|host| start(&mut world, host));
     assert_eq!(world.run(world.now + 600 * MS, is_whole), Ok(true));
+}
+
+/// The agent of a host that their file does not name may have crashed as well, and its kernel may still accept.
+#[test]
+fn agents_that_have_crashed_together_listen_for_an_expiry() {
+    let mut world = asleep(&serve(4));
+    (0..4).for_each(|host| start(&mut world, host));
+    passes(&mut world, 870 - 5);
+    assert!((0..4).all(|host| world.accepts(host).is_empty()));
+    assert_eq!(world.run(world.now + 400 * MS, is_whole), Ok(true));
 }
 
 #[test]
