@@ -30,11 +30,16 @@ fn holds_a_lease(host: &Host) -> Result<bool> {
 }
 
 #[test]
-fn hosts_with_a_slow_heartbeat_serve() -> Result<()> {
+fn hosts_with_a_slow_heartbeat_serve_and_miss_no_probes() -> Result<()> {
     let _alone = ALONE.lock();
-    let mut plan = Plan::hosts(3).lease("8s");
-    plan.definition.heartbeat = Some("1s".into());
-    ensure_served(&Lab::start(&plan)?, "with a heartbeat of a second")
+    let mut plan = Plan::hosts(3).lease("10s");
+    plan.definition.heartbeat = Some("2s".into());
+    let lab = Lab::start(&plan)?;
+    // Time for more probes than are remembered.
+    sleep(Duration::from_secs(20));
+    let warnings = &lab.host(1).status()?["warnings"];
+    ensure!(!warnings.to_string().contains("cluster MAC"), "probes are missed: {warnings}");
+    ensure_served(&lab, "with a heartbeat of two seconds")
 }
 
 /// A program that reads a large ruleset starts over at every commit.

@@ -142,6 +142,7 @@ impl Driver {
                     self.house.counts.tried(&outcome);
                     self.agent.checked(now, outcome.at, outcome.service, outcome.result);
                 }
+                () = until(self.probes.due(&self.context)) => {}
                 () = until(self.real_servers.due()) => self.tell_next_host(),
                 news = self.real_servers.news() => {
                     let now = self.now();

@@ -95,6 +95,11 @@ impl Probes {
         self.seen.age(now, host, version)
     }
 
+    /// Returns the time for [`Self::turn`], where heartbeats are too rare to bring it about.
+    pub fn due(&self, context: &Context) -> Option<Time> {
+        (context.definition.timing.heartbeat > TURN / 2).then_some(self.next_turn)
+    }
+
     /// Sends the probes that are due and reads those that have come. Returns inputs for the core. Never waits.
     pub fn turn(
         &mut self,
