@@ -9,7 +9,7 @@ macro_rules! failed {
     ($($text:tt)*) => { $crate::failure::Failure::Failed(format!($($text)*)) };
 }
 
-/// The same for [`Failure::Usage`].
+/// Makes a [`Failure::Usage`] as `format!` makes a text.
 macro_rules! usage {
     ($($text:tt)*) => { $crate::failure::Failure::Usage(format!($($text)*)) };
 }

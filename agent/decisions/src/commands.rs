@@ -173,8 +173,8 @@ const SESSIONS: [u16; 5] = [443, 500, 1194, 4500, 5060];
 /// TCP ports of programs whose sessions open further connections: FTP, with and without TLS, and PostgreSQL.
 const FURTHER_CONNECTIONS: [u16; 3] = [21, 990, 5432];
 
-/// Describes the sessions that a drain or weight 0 breaks: their state stays on this host, while their datagrams or new connections go to
-/// another one.
+/// Describes the sessions that a drain or weight 0 breaks: their state stays on this host, while their datagrams or new
+/// connections go to another one.
 fn leaves_sessions(definitions: &Definitions, service: Option<&str>) -> String {
     let names = |protocol, ports: &[u16], is_safe: fn(&Service) -> bool| {
         let breaks = |s: &&Service| {

@@ -61,8 +61,9 @@ pub struct Device {
     pub kind: Option<InfoKind>,
     /// Bridge, bond or VRF to which the device belongs.
     pub master: Option<u32>,
-    /// Index of the device below, and the same if this one is a macvlan.
+    /// Index of the device below.
     pub lower: Option<u32>,
+    /// Index of the device below, if this one is a macvlan.
     pub macvlan_on: Option<u32>,
     /// XDP program attached to the device.
     pub xdp: Option<Attached>,

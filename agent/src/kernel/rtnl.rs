@@ -1,4 +1,4 @@
-//! What all users of rtnetlink share: connections, attributes of messages, failures.
+//! Helpers for rtnetlink: opening a connection, reading attributes of messages, and wording failures.
 
 use std::net::IpAddr;
 

@@ -155,7 +155,7 @@ pub struct Node {
     view_stale: bool,
     /// The number of our first report that carries `view`.
     view_seq: u64,
-    /// The same for the first of the views with all hosts that we have had in a row.
+    /// The number of our first report in the present run of views with all hosts.
     whole_seq: u64,
     /// The number of our last report before the last heartbeat; only the computation of tables depends on it.
     #[serde(skip)]
