@@ -231,10 +231,17 @@ fn rules_that_can_not_be_put_back_take_the_shared_device_down() -> Result<()> {
     // The kernel answers for an address of a device that is down on every other card.
     let local = host.netns().run("ip", &["route", "show", "table", "local"])?;
     ensure!(!local.contains(&addr::VIP4.to_string()), "h2 still has the shared address:\n{local}");
+    // Longer than a lease: probes that are missing now say nothing about the time after the repair.
+    sleep(Duration::from_secs(4).saturating_sub(from.elapsed()));
     drop(owner);
     scene.lab.wait_settled()?;
     scene.served("with its rules again", &[1, 2, 3])?;
-    ensure!(!tells(host, "rules")?, "{}", host.status()?["warnings"]);
+    scene.wait("h2 receives probes", || {
+        Ok(host.status()?["hosts"][0]["seen_ms"]["v4"].as_u64().is_some_and(|ms| ms < 1000))
+    })?;
+    scene.wait("h2 no longer warns of its rules", || Ok(!tells(host, "rules")?))?;
+    let log = host.agent_log(1000);
+    ensure!(!log.contains("clients do not reach this host"), "{log}");
     scene.end(&[(from, closed)])
 }
 

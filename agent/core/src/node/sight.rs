@@ -46,7 +46,7 @@ impl Node {
     }
 
     /// Whether this host counts itself as blind.
-    pub(super) fn is_blind(&self) -> bool {
+    pub fn is_blind(&self) -> bool {
         self.seeing.state() == State::Ill
     }
 

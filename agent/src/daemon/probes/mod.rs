@@ -136,6 +136,10 @@ impl Probes {
             (self.seen, self.sockets) = (of.seen(now), Sockets::default());
             self.of = of;
         }
+        // Without a packet path no probe can arrive; the repaired host must not count as blind for that.
+        if !path.up && !node.is_blind() {
+            self.seen = self.of.seen(now);
+        }
         self.sockets.open(now, &self.of.vips, self.of.port, &context.warnings);
         let keys = context.secrets.keys();
         let alive = context.definition.hosts.iter().map(|host| host.name.as_str());
