@@ -28,6 +28,8 @@ const IGNORED: Duration = Duration::from_secs(60);
 
 /// Part of a heartbeat, as a divisor, within which heartbeats are read together while no slices move.
 const TOGETHER: u32 = 16;
+/// Number of hosts above which they are always read together: a step for each frame would take longer than the pause.
+const LARGE: usize = 16;
 
 /// Action for the driver to carry out.
 #[derive(Debug)]
@@ -237,8 +239,9 @@ impl Agent {
 
     /// Returns the time for which frames may wait to be read together, after one was read.
     pub fn pause(&self) -> Duration {
-        if self.is_settled() {
-            self.definitions.in_force().timing.heartbeat / TOGETHER
+        let definition = self.definitions.in_force();
+        if definition.hosts.len() > LARGE || self.is_settled() {
+            definition.timing.heartbeat / TOGETHER
         } else {
             Duration::ZERO
         }

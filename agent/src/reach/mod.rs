@@ -38,7 +38,7 @@ use crate::kernel::{PathState, discovery};
 const SURVEY_AGAIN: Duration = Duration::from_secs(2);
 const SURVEY_EVERY: Duration = Duration::from_secs(60);
 /// Time between two reads of the sockets during a round.
-const TURN: Duration = Duration::from_millis(2);
+const TURN: Duration = Duration::from_millis(10);
 /// Number of surveys without an answer after which a machine is not queried any more.
 const SILENT_MAX: u8 = 2;
 
@@ -85,6 +85,7 @@ pub fn open(
         wanted: Arc::clone(&wanted),
         members: Arc::clone(&members),
         machines: BTreeMap::new(),
+        found: Default::default(),
         tell,
     };
     let thread = crate::runtime::thread("reach", move || asker.run())?;
@@ -98,6 +99,8 @@ struct Asker {
     members: Arc<Mutex<Members>>,
     /// The machines that have answered, each with the kind of request and the number of surveys without an answer since.
     machines: BTreeMap<IpAddr, (Question, u8)>,
+    /// The machines that the core's rounds try besides, and the time at which the kernel's tables were read for them.
+    found: (Vec<IpAddr>, Option<Instant>),
     tell: mpsc::Sender<Option<bool>>,
 }
 
@@ -126,7 +129,10 @@ impl Asker {
     fn is_answered(&mut self) -> io::Result<Option<bool>> {
         let known = self.machines.iter().map(|(machine, (question, _))| (*machine, *question));
         let mut asked: Vec<_> = known.collect();
-        let new = self.candidates().into_iter().filter(|machine| !self.machines.contains_key(machine));
+        if self.found.1.is_none_or(|at| at.elapsed() >= SURVEY_AGAIN) {
+            self.found = (self.candidates(), Some(Instant::now()));
+        }
+        let new = self.found.0.iter().copied().filter(|machine| !self.machines.contains_key(machine));
         asked.extend(new.map(|machine| (machine, Question::Echo)));
         let answers = self.ask(&asked, self.window, false)?;
         for ((machine, question), answers) in asked.into_iter().zip(&answers) {
@@ -152,7 +158,11 @@ impl Asker {
     fn survey(&mut self) -> io::Result<()> {
         let found = self.candidates();
         let both = [Question::Mac, Question::Echo];
-        let asked: Vec<_> = found.iter().flat_map(|m| both.map(|question| (*m, question))).collect();
+        let asked = found.iter().flat_map(|machine| both.map(|question| (*machine, question)));
+        // The question for a MAC address is a broadcast, which every host has to read.
+        let echoes = |machine: &IpAddr| self.machines.get(machine) == Some(&(Question::Echo, 0));
+        let asked: Vec<_> =
+            asked.filter(|(machine, question)| *question == Question::Echo || !echoes(machine)).collect();
         let answers = self.ask(&asked, LONGEST, true)?;
         // A machine that falls silent now may be the first sign of this host's trouble, so keep it for another survey.
         self.machines.values_mut().for_each(|(_, silent)| *silent += 1);
@@ -176,7 +186,8 @@ impl Asker {
             return Ok(answers);
         }
         let PathState { index, mac, name, .. } = self.path.borrow().clone();
-        let wire = Wire::open(index, mac, &name)?;
+        let asks_for_macs = asked.iter().any(|(_, question)| *question == Question::Mac);
+        let wire = Wire::open(index, mac, &name, asks_for_macs)?;
         let began = Instant::now();
         for number in 0..QUESTIONS as u8 {
             asked.iter().for_each(|(machine, question)| wire.send(*machine, *question, number));
@@ -187,15 +198,15 @@ impl Asker {
                     return Err(io::ErrorKind::Interrupted.into());
                 }
                 // Answers that wait in the sockets were in time, however late this thread runs.
-                let is_over = Instant::now() >= end;
+                let left = end.saturating_duration_since(Instant::now());
                 while let Some((machine, question, of)) = wire.receive(number) {
                     let place = asked.iter().position(|asked| *asked == (machine, question));
                     place.into_iter().for_each(|place| answers[place] |= 1 << of);
                 }
-                if is_over {
+                if left.is_zero() {
                     break;
                 }
-                thread::sleep(TURN);
+                thread::sleep(left.min(TURN));
             }
         }
         Ok(answers)
@@ -206,7 +217,8 @@ impl Asker {
 struct Wire {
     index: u32,
     mac: [u8; 6],
-    frames: PacketSocket,
+    /// Only for questions for MAC addresses: it costs time for each incoming frame.
+    frames: Option<PacketSocket>,
     echoes: [Option<Socket>; 2],
     /// Identifier of this round's echo requests.
     round: u16,
@@ -217,19 +229,25 @@ const ECHO4: (u8, u8) = (8, 0);
 const ECHO6: (u8, u8) = (128, 129);
 
 impl Wire {
-    fn open(index: u32, mac: [u8; 6], device: &str) -> io::Result<Self> {
+    fn open(index: u32, mac: [u8; 6], device: &str, asks_for_macs: bool) -> io::Result<Self> {
         let echoes = |domain, protocol| {
             let socket = Socket::new(domain, Type::RAW, Some(protocol)).ok()?;
             socket.set_nonblocking(true).ok()?;
             socket.bind_device(Some(device.as_bytes())).ok()?;
             Some(socket)
         };
+        let echoes = [echoes(Domain::IPV4, Protocol::ICMPV4), echoes(Domain::IPV6, Protocol::ICMPV6)];
+        // A host that cannot open sockets has not asked, and must not miss any answer.
+        if echoes.iter().all(Option::is_none) {
+            return Err(io::ErrorKind::NotConnected.into());
+        }
+        // A packet socket receives frames before this host's own rules.
+        let frames = || PacketSocket::open_for(index, libc::ETH_P_ALL as u16, &answers_of_neighbours());
         Ok(Wire {
             index,
             mac,
-            // A packet socket receives frames before this host's own rules.
-            frames: PacketSocket::open_for(index, libc::ETH_P_ALL as u16, &answers_of_neighbours())?,
-            echoes: [echoes(Domain::IPV4, Protocol::ICMPV4), echoes(Domain::IPV6, Protocol::ICMPV6)],
+            frames: asks_for_macs.then(frames).transpose()?,
+            echoes,
             round: u16::from_le_bytes(crate::random::bytes().unwrap_or_default()),
         })
     }
@@ -238,7 +256,8 @@ impl Wire {
     fn send(&self, machine: IpAddr, question: Question, number: u8) {
         if question == Question::Mac {
             let frame = discovery::question(MacAddr(self.mac), machine);
-            return frame.into_iter().for_each(|frame| drop(self.frames.send(&frame)));
+            let _ = self.frames.as_ref().zip(frame).map(|(frames, frame)| frames.send(&frame));
+            return;
         }
         let (socket, (request, _), to) = match machine {
             IpAddr::V4(_) => (&self.echoes[0], ECHO4, SocketAddr::new(machine, 0)),
@@ -254,7 +273,9 @@ impl Wire {
     /// The next answer: machine, kind and number of the request. A neighbour's answer counts for the last request.
     fn receive(&self, last: u8) -> Option<(IpAddr, Question, u8)> {
         let mut buffer = [0; 256];
-        while let Ok(Some(length)) = self.frames.receive_now(&mut buffer) {
+        while let Some(frames) = &self.frames
+            && let Ok(Some(length)) = frames.receive_now(&mut buffer)
+        {
             let frame = &buffer[..length.min(buffer.len())];
             if let Some((machine, _)) = discovery::answer(frame).filter(|_| self.is_for_us(frame)) {
                 return Some((machine, Question::Mac, last));

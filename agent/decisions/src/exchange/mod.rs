@@ -389,10 +389,10 @@ impl Exchange {
 
     /// Relays a message of `sender` to the hosts that it does not reach.
     fn relay_to_all(&self, now: Time, sender: &str, changed: bool, unicasts: &mut Vec<Unicast>) {
-        let Some(from) = self.peers.get(sender) else { return };
+        let Some(from) = self.peers.get(sender).filter(|_| !self.crowded) else { return };
         for (to, peer) in &self.peers {
             let missing = peer.misses(from.tag);
-            if to != sender && missing > Some(Missing::Body) && self.is_relay(now, sender, to) {
+            if missing > Some(Missing::Body) && to != sender && self.is_relay(now, sender, to) {
                 let messages = from.relay(sender, changed || missing == Some(Missing::Everything));
                 unicasts.extend(messages.map(|messages| Unicast { to: to.clone(), messages }));
             }
@@ -411,11 +411,12 @@ impl Exchange {
         }
         let Some(peer) = self.peers.get(to) else { return };
         for (sender, from) in &self.peers {
-            let lost = peer.misses(from.tag) == Some(Missing::Everything);
+            let missing = peer.misses(from.tag);
+            let lost = missing == Some(Missing::Everything) && !self.crowded;
             let relays = lost && self.is_recent(now, from.heard()) && self.is_relay(now, sender, to);
             // An agent that was being replaced has missed the last message of a host that has left, which cannot repeat it.
-            let repeats = peer.misses(from.tag) == Some(Missing::Body) && self.has_just_left(now, from);
-            if sender != to && (relays || repeats) {
+            let repeats = missing == Some(Missing::Body) && self.has_just_left(now, from);
+            if (relays || repeats) && sender != to {
                 let messages = from.relay(sender, true);
                 unicasts.extend(messages.map(|messages| Unicast { to: to.into(), messages }));
             }
@@ -448,7 +449,7 @@ impl Exchange {
         let hears = |missing: Option<Missing>| missing < Some(Missing::Everything);
         let reaches = |tag: u16| receiver.misses(tag) <= Some(Missing::Body);
         let ours = self.missing(now, sender);
-        if self.crowded || !hears(ours) || !reaches(self.tag) || !self.is_recent(now, receiver.heard()) {
+        if !hears(ours) || !reaches(self.tag) || !self.is_recent(now, receiver.heard()) {
             return false;
         }
         let better = self.peers.iter().filter(|(name, peer)| {

@@ -122,11 +122,12 @@ impl Answers {
         if stood || !is_open {
             self.forgive(now);
         }
-        self.ask_for_addresses(here, &wire);
+        let serving = serving(here);
+        self.ask_for_addresses(here, &serving, &wire);
         self.ask_routers(here, &wire);
         self.prove(here, &wire);
-        let findings = self.findings(here);
-        self.stand_in(here, &findings, &wire);
+        let findings = self.findings(here, &serving);
+        self.stand_in(here, &serving, &findings, &wire);
         self.wire = Some(wire);
         self.tell(now, findings, here.node.state() == HostState::Joining)
     }
@@ -186,7 +187,7 @@ impl Answers {
         }
         let others = || definition.hosts.iter().filter(|host| host.name != here.context.host.name);
         let host = others().find(|host| here.node.mac_of(&host.name) == Some(from));
-        let all_known = others().all(|host| here.node.mac_of(&host.name).is_some());
+        let all_known = || others().all(|host| here.node.mac_of(&host.name).is_some());
         let is_cluster_mac = mac.0 == definition.mac.octets();
         let machine = if is_cluster_mac { from } else { mac.0 };
         // A machine with another MAC address is reported, and takes some clients; one with the cluster's would answer all of them
@@ -195,7 +196,7 @@ impl Answers {
             self.holder = Some((here.now, machine));
         }
         match host {
-            _ if !is_cluster_mac || host.is_none() && all_known => {
+            _ if !is_cluster_mac || host.is_none() && all_known() => {
                 let stranger = Stranger { address: address.to_string(), mac: machine };
                 self.stranger = Some((here.now, stranger));
             }
@@ -213,9 +214,9 @@ impl Answers {
     }
 
     /// Asks for the holders of the shared addresses, if this host is the one to ask.
-    fn ask_for_addresses(&mut self, here: &Here<'_>, wire: &Wire) {
+    fn ask_for_addresses(&mut self, here: &Here<'_>, serving: &[&str], wire: &Wire) {
         let joins = here.node.state() == HostState::Joining;
-        if !joins && serving(here).into_iter().min() != Some(here.context.host.name.as_str()) {
+        if !joins && serving.iter().min() != Some(&here.context.host.name.as_str()) {
             return self.questions.clear();
         }
         let vips = &here.context.definition.vips;
@@ -272,10 +273,11 @@ impl Answers {
         }
     }
 
-    fn findings(&mut self, here: &Here<'_>) -> Findings {
+    fn findings(&mut self, here: &Here<'_>, serving: &[&str]) -> Findings {
         let definition = &here.context.definition;
-        let proving: Vec<&str> = serving(here)
-            .into_iter()
+        let proving: Vec<&str> = serving
+            .iter()
+            .copied()
             .filter(|host| *host != here.context.host.name && here.node.speaks(host) >= PROVING)
             .collect();
         self.proofs.expect(here.now, &proving);
@@ -309,13 +311,12 @@ impl Answers {
     }
 
     /// Answers in the place of a host whose answers do not arrive somewhere.
-    fn stand_in(&mut self, here: &Here<'_>, findings: &Findings, wire: &Wire) {
+    fn stand_in(&mut self, here: &Here<'_>, serving: &[&str], findings: &Findings, wire: &Wire) {
         let Here { context, node, path, .. } = here;
-        let serving = serving(here);
         let others = serving.iter().filter(|host| **host != context.host.name);
         let told = others.flat_map(|host| &node.findings_of(host).mute).chain(&findings.mute);
         let mute: BTreeSet<&str> = told.map(|(host, _)| host.as_str()).collect();
-        let is_ours = !mute.is_empty() && who(&serving, &mute) == Some(context.host.name.as_str());
+        let is_ours = !mute.is_empty() && who(serving, &mute) == Some(context.host.name.as_str());
         let is_unanswered = |asker: IpAddr| owner(here, asker).is_some_and(|owner| mute.contains(owner));
         let definition = &context.definition;
         let answer = (&definition.vips[..], definition.mac.octets().into());
@@ -327,7 +328,7 @@ impl Answers {
 fn serving<'a>(here: &Here<'a>) -> Vec<&'a str> {
     let hosts = here.context.definition.hosts.iter().map(|host| host.name.as_str());
     let serves = |host: &&str| match *host == here.context.host.name {
-        true => here.node.state().serves() && !here.node.as_member().blind,
+        true => here.node.state().serves() && !here.node.is_blind(),
         false => here.node.living(host).is_some_and(|report| report.state.serves() && !report.blind),
     };
     hosts.filter(serves).collect()

@@ -28,11 +28,13 @@ pub struct Proofs(BTreeMap<String, PerVersion<Time>>);
 impl Proofs {
     /// Sets the hosts that send proofs.
     pub fn expect(&mut self, now: Time, hosts: &[&str]) {
-        self.0.retain(|host, _| hosts.contains(&host.as_str()));
         for host in hosts {
             if !self.0.contains_key(*host) {
                 self.0.insert((*host).into(), PerVersion { v4: now, v6: now });
             }
+        }
+        if self.0.len() > hosts.len() {
+            self.0.retain(|host, _| hosts.contains(&host.as_str()));
         }
     }
 
