@@ -16,7 +16,8 @@ pub(super) const IP4_PROTOCOL: RawField = RawField { base: Base::Network, offset
 pub(super) const IP4_SADDR: RawField = RawField { base: Base::Network, offset: 12, len: 4 };
 pub(super) const IP4_DADDR: RawField = RawField { base: Base::Network, offset: 16, len: 4 };
 
-/// Last four bytes of the destination of an IPv6 packet.
+/// Last four bytes of the source and of the destination of an IPv6 packet.
+pub(super) const IP6_SADDR_END: RawField = RawField { base: Base::Network, offset: 20, len: 4 };
 pub(super) const IP6_DADDR_END: RawField = RawField { base: Base::Network, offset: 36, len: 4 };
 /// Next header of an IPv6 packet. In IPv4 these bits are flags, and the beginning of a fragment's offset.
 pub(super) const IP6_NEXT: RawField = RawField { base: Base::Network, offset: 6, len: 1 };

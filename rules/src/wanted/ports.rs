@@ -5,7 +5,6 @@
 //! the chain does not match return, and go by the service that takes the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv6Addr;
 
 use super::{
     PORTS, Plan, Service, VIPS4_RAW, VIPS6, WITH_PORTS, chain,
@@ -62,6 +61,10 @@ fn is_raw(field: RawField, protocol: Protocol) -> Statement {
     Statement::Compare(Expr::Raw(field), Op::Eq, Value::Raw(vec![protocol.number()]))
 }
 
+fn has(field: RawField, bytes: &[u8]) -> Statement {
+    Statement::Compare(Expr::Raw(field), Op::Eq, Value::Raw(bytes.to_vec()))
+}
+
 impl Plan<'_> {
     /// The only shared address of an IP version. Comparing with it costs less than looking it up, which pays for the
     /// counter, and for most of the look-up of the port.
@@ -86,8 +89,17 @@ impl Plan<'_> {
 
     /// The same of IPv6, by the end of the address.
     pub(super) fn perhaps_for_vip6(&self) -> Option<Statement> {
-        let end = |vip: Ipv6Addr| Value::Raw(vip.octets()[12..].to_vec());
-        self.only_vip(&self.vips6).map(|vip| Statement::Compare(Expr::Raw(IP6_DADDR_END), Op::Eq, end(vip)))
+        self.only_vip(&self.vips6).map(|vip| has(IP6_DADDR_END, &vip.octets()[12..]))
+    }
+
+    /// The same of IPv4 packets from that address.
+    pub(super) fn perhaps_from_vip4(&self) -> Option<Statement> {
+        self.only_vip(&self.vips4).map(|vip| has(IP4_SADDR, &vip.octets()))
+    }
+
+    /// The same of IPv6 packets from that address.
+    pub(super) fn perhaps_from_vip6(&self) -> Option<Statement> {
+        self.only_vip(&self.vips6).map(|vip| has(IP6_SADDR_END, &vip.octets()[12..]))
     }
 
     /// Test that an IPv6 packet is for a shared address.

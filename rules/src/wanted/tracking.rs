@@ -24,6 +24,7 @@ pub(super) const BEHIND_CONNTRACK: i32 = -199;
 pub(super) const RAW: i32 = -300;
 
 const TCP: Value = Value::Named(6, "tcp");
+const UDP: Value = Value::Named(17, "udp");
 const ICMP: Value = Value::Named(1, "icmp");
 
 impl Plan<'_> {
@@ -110,8 +111,9 @@ impl Plan<'_> {
     pub(super) fn untracked_in(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         if self.knows_services() {
-            let addresses = [Field::IpDaddr, Field::Ip6Daddr];
-            rules = self.untracked(addresses, Expr::ProtocolPort, Field::UdpDport);
+            let addresses =
+                [(self.perhaps_for_vip4(), Field::IpDaddr), (self.perhaps_for_vip6(), Field::Ip6Daddr)];
+            rules = self.untracked(addresses, Expr::ProtocolPort, Field::ThDport);
         } else if self.has_answers_to_ipvs() {
             rules.extend(self.versions().map(|of| {
                 let why = "Conntrack runs for real servers' own connections. IPVS has those of clients.";
@@ -123,8 +125,9 @@ impl Plan<'_> {
     }
 
     pub(super) fn untracked_out(&self) -> Option<Chain> {
-        let rules =
-            || self.untracked([Field::IpSaddr, Field::Ip6Saddr], Expr::ProtocolFromPort, Field::UdpSport);
+        let addresses =
+            [(self.perhaps_from_vip4(), Field::IpSaddr), (self.perhaps_from_vip6(), Field::Ip6Saddr)];
+        let rules = || self.untracked(addresses, Expr::ProtocolFromPort, Field::ThSport);
         self.knows_services().then(|| {
             hooked(
                 "untracked_out",
@@ -164,38 +167,46 @@ impl Plan<'_> {
         ports.into_iter().collect()
     }
 
-    /// Conntrack still sees ICMP, and matches errors to their connections.
-    fn untracked(&self, [address4, address6]: [Field; 2], port: Expr, gossip_port: Field) -> Vec<Rule> {
+    /// Conntrack still sees ICMP, and matches errors to their connections. Every packet of the host meets these rules, so
+    /// each begins with a test that the kernel makes without a call, where there is one.
+    fn untracked(
+        &self,
+        addresses: [(Option<Statement>, Field); 2],
+        port: Expr,
+        gossip_port: Field,
+    ) -> Vec<Rule> {
+        let [(perhaps4, address4), (perhaps6, address6)] = addresses;
         let mut rules = Vec::new();
         let ports = !self.untracked_ports().is_empty();
-        let mut untracked = |address, vips: &str, icmp| {
+        let mut untracked = |perhaps: Option<Statement>, address, vips: &str, icmp| {
+            let after_test = |rest: Vec<Statement>| perhaps.iter().cloned().chain(rest).collect();
             let ours = Statement::In(Expr::Field(address), vips.into());
             if ports {
                 rules.push(rule(
                     "A service that is not tracked.",
                     "",
-                    vec![ours.clone(), Statement::In(port, UNTRACKED.into()), Statement::NoTrack],
+                    after_test(vec![ours.clone(), Statement::In(port, UNTRACKED.into()), Statement::NoTrack]),
                 ));
             }
             if !self.datagrams_tracked() {
                 rules.push(rule(
                     "Neither TCP nor ICMP.",
                     "",
-                    vec![
-                        // First, so that TCP pays for no look-up.
+                    after_test(vec![
+                        // Before the address, so that TCP pays for no look-up.
                         Statement::Compare(Expr::L4Proto, Op::Ne, TCP),
                         ours,
                         Statement::Compare(Expr::L4Proto, Op::Ne, icmp),
                         Statement::NoTrack,
-                    ],
+                    ]),
                 ));
             }
         };
         if !self.vips4.is_empty() {
-            untracked(address4, VIPS4, ICMP);
+            untracked(perhaps4, address4, VIPS4, ICMP);
         }
         if !self.vips6.is_empty() {
-            untracked(address6, VIPS6, IPPROTO_ICMPV6);
+            untracked(perhaps6, address6, VIPS6, IPPROTO_ICMPV6);
         }
         if let Some(gossip) = self.wanted.gossip {
             let (field, address) = match gossip.ip() {
@@ -206,8 +217,8 @@ impl Plan<'_> {
                 "Gossip: a full table of conntrack is not to cut this host off from the others.",
                 "gossip",
                 vec![
-                    // The port first: every packet of the host comes here, and few get past it.
                     Statement::Compare(Expr::Field(gossip_port), Op::Eq, Value::Number2(gossip.port())),
+                    Statement::Compare(Expr::L4Proto, Op::Eq, UDP),
                     Statement::Compare(Expr::Field(field), Op::Eq, address),
                     Statement::NoTrack,
                 ],
