@@ -23,7 +23,9 @@ fn analyze(shipped: &str, arguments: &[&str]) -> String {
 #[test]
 fn systemd_takes_every_line_of_them() {
     for shipped in ["onemac.service", "onemac@.service", "onemac-realserver@.service"] {
-        assert_eq!(analyze(shipped, &["verify", "--man=no"]).trim(), "", "{shipped}");
+        // systemd also reports faults of the machine's other units.
+        let said = analyze(shipped, &["verify", "--man=no"]);
+        assert!(!said.contains("onemac"), "{shipped}: {said}");
     }
 }
 
