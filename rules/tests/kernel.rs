@@ -306,9 +306,9 @@ fn large_transactions_are_one_transaction() {
     });
 }
 
-/// Other programs wait for the change of one service at most, and a change of few slices is one transaction.
+/// Other programs wait for a part of the change at most, and the kernel examines all maps only a few times.
 #[test]
-fn a_change_of_very_many_slices_is_a_transaction_for_each_service() {
+fn a_change_of_very_many_slices_is_a_few_transactions() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         let named = |n: u16| Service {
@@ -323,13 +323,12 @@ fn a_change_of_very_many_slices_is_a_transaction_for_each_service() {
         };
         netfilter.install(&ruleset(&nothing)).unwrap();
         let mut from = nothing.clone();
-        // One more for the connections that live elsewhere, if there are any.
-        for (slices, transactions) in [(100, 1..=1), (4096, 9..=10), (0, 9..=10)] {
+        for (slices, transactions) in [(100, 1), (1024, 2), (4096, 5), (0, 5)] {
             let before = netfilter.generation().unwrap();
             let to = owning(slices);
             netfilter.change(&from, &to).unwrap();
             let took = netfilter.generation().unwrap() - before;
-            assert!(transactions.contains(&took), "{took} transactions for {slices} slices of each");
+            assert_eq!(took, transactions, "transactions for {slices} slices of each");
             assert_eq!(netfilter.verify(&ruleset(&to)).unwrap(), []);
             from = to;
         }

@@ -6,15 +6,13 @@
 
 mod lease;
 mod thread_state;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::os::fd::{AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 
-use mnl::{Bus, Socket};
-use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use onemac_core::node::Sources;
 use onemac_core::time::Time;
 use onemac_rules::netlink::Error;
@@ -23,14 +21,12 @@ use tokio::sync::{Notify, mpsc as answers, oneshot};
 
 use self::lease::Keeper;
 use self::thread_state::State;
+use self::watch::Watch;
 use super::gate::Gate;
 use super::xdp::Sieve;
 use crate::failure::{Failure, Result};
 use crate::instance;
 use crate::warnings::Warnings;
-
-/// `NFNLGRP_NFTABLES` of linux/netfilter/nfnetlink.h as a mask: the group that reports every committed change.
-const NFTABLES_GROUP: u32 = 1 << (7 - 1);
 
 /// A handle on the thread. Dropping it ends the thread and leaves the rules.
 pub struct Netfilter {
@@ -125,16 +121,17 @@ impl Netfilter {
         let (done, installed) = oneshot::channel();
         let to_itself = requests.clone();
         crate::runtime::thread("netfilter", move || {
-            let (mut state, leftover) = match State::open(wanted, take_over, shared, sieve, to_itself) {
+            let (mut state, leftover) = match State::open(wanted, take_over, shared, sieve, to_itself.clone())
+            {
                 Ok(opened) => opened,
                 Err(error) => return drop(done.send(Err(error))),
             };
+            state.watch = Watch::start(to_itself, news);
             if done.send(Ok((leftover, state.lease.clone()))).is_ok() {
                 state.serve(&inbox, &committed);
             }
         })?;
         let (leftover, lease) = installed.await.map_err(|_| thread_gone())?.map_err(Failure::failed)?;
-        watch(requests.clone(), news);
         Ok((Netfilter { requests, lease, turned, renewed, foreign }, leftover, commits))
     }
 
@@ -237,42 +234,6 @@ impl Netfilter {
 pub async fn remove_left_over() -> Result<bool> {
     let removed = tokio::task::spawn_blocking(|| instance::rules()?.remove()).await;
     removed.map_err(|_| thread_gone())?.map_err(Failure::failed)
-}
-
-/// Reports every change to any rules on this host to the thread; it listens in a thread of its own.
-fn watch(requests: mpsc::Sender<Request>, news: Arc<AtomicBool>) {
-    let watcher = move || -> std::io::Result<()> {
-        let socket = Socket::open(Bus::Netfilter)?;
-        // SAFETY: the descriptor is open as long as the socket is, which lives longer than this.
-        let descriptor = unsafe { BorrowedFd::borrow_raw(socket.as_raw_fd()) };
-        fcntl(descriptor, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC))?;
-        socket.bind(NFTABLES_GROUP, 0)?;
-        // Aligned for message headers; the contents do not matter.
-        let mut buffer = vec![0u64; 8 * 1024];
-        // SAFETY: the slice covers exactly the vector's initialised elements, u8 has no alignment and no
-        // invalid values, and the vector is not used otherwise while the slice lives.
-        let bytes =
-            unsafe { std::slice::from_raw_parts_mut(buffer.as_mut_ptr().cast::<u8>(), buffer.len() * 8) };
-        loop {
-            // An overrun (ENOBUFS) is news as well: a change was committed.
-            let _ = socket.recv_raw(bytes);
-            if !ask_for_check(&requests, &news) {
-                return Ok(());
-            }
-        }
-    };
-    let warn = |error: &dyn std::fmt::Display| {
-        tracing::warn!(
-            "cannot watch for changes to the rules, so the agent checks them once a second only: {error}"
-        );
-    };
-    let watch = move || watcher().unwrap_or_else(|error| warn(&error));
-    crate::runtime::thread("netfilter-watch", watch).map_or_else(|error| warn(&error), drop);
-}
-
-/// Queues a check of the rules; false when the thread has ended. One check covers all earlier commits.
-fn ask_for_check(requests: &mpsc::Sender<Request>, news: &AtomicBool) -> bool {
-    news.swap(true, Ordering::AcqRel) || requests.send(Request::Check { done: None }).is_ok()
 }
 
 fn thread_gone() -> Failure {

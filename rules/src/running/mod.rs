@@ -21,13 +21,14 @@ use crate::{
     wanted::{self, Wanted},
 };
 
-/// Number of changed elements above which a change is split into several transactions.
+/// Limit of changed elements in one transaction. Other programs wait for each transaction, and the kernel holds a page for each
+/// element if any program listens. But each transaction makes it examine the maps of all services, so there must be few.
 const AT_ONCE: usize = 16_384;
 
 impl Netfilter {
     /// Changes the states of slices and the connections that live elsewhere, and renews the lease, all in one
-    /// transaction. Only differences between `from` and `to` are touched. A change of many thousand slices is one
-    /// transaction for each service, after one for everything else, so that other programs wait for no more than one.
+    /// transaction. Only differences between `from` and `to` are touched. A change of many thousand slices is
+    /// several transactions, each for whole services.
     ///
     /// `from` must be the kernel's state: a slice that has another verdict than `from` says is not noticed, but a slice
     /// or connection that is missing, or a table that is not there, fails the whole. Then the kernel is not as the
@@ -43,9 +44,18 @@ impl Netfilter {
     pub fn change(&mut self, from: &Wanted, to: &Wanted) -> Result<(), Error> {
         let edits = wanted::edits(from, to).map_err(|service| Error::OtherServices { service })?;
         // Connections that live elsewhere do not count: however many, they change together with their slices.
-        let of_slices = edits.iter().skip(1).flatten();
-        let elements: usize = of_slices.map(|edit| edit.out.len() + edit.into.len()).sum();
-        let transactions = if elements > AT_ONCE { edits } else { vec![edits.concat()] };
+        let mut edits = edits.into_iter();
+        let (mut transactions, mut open, mut elements) = (Vec::new(), edits.next().unwrap_or_default(), 0);
+        for of_service in edits {
+            let more: usize = of_service.iter().map(|edit| edit.out.len() + edit.into.len()).sum();
+            if elements + more > AT_ONCE {
+                transactions.push(std::mem::take(&mut open));
+                elements = 0;
+            }
+            open.extend(of_service);
+            elements += more;
+        }
+        transactions.push(open);
         let programs = wanted::own_programs::edits(from, to);
         let last = transactions.len() - 1;
         transactions.iter().enumerate().try_for_each(|(n, edits)| {

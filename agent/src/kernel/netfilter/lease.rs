@@ -16,7 +16,8 @@ use onemac_rules::netlink::{Commits, Error, Netfilter as Rules, Renewed};
 use onemac_rules::{HERE, Lease, Renewal, Wanted};
 use parking_lot::Mutex;
 
-use super::{Request, Shared, ask_for_check};
+use super::watch::ask_for_check;
+use super::{Request, Shared};
 use crate::clock;
 use crate::priority;
 

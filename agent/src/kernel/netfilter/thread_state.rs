@@ -14,6 +14,7 @@ use onemac_rules::{ELSEWHERE_MAX, Forward, Lease, Service, SliceState, Token, Wa
 use tokio::sync::mpsc as answers;
 
 use super::lease::{self, Keeper};
+use super::watch::{Watch, unwatched};
 use super::{Committed, Leftover, Request, RulesState, Shared};
 use crate::clock;
 use crate::events::{Kind, News};
@@ -32,6 +33,7 @@ pub(super) struct State {
     /// as an heir's must still find the rest.
     stays: Option<BTreeSet<(IpAddr, u16)>>,
     pub(super) lease: Keeper,
+    pub(super) watch: Option<Watch>,
     /// Reason why the kernel has refused the wanted rules; it holds others.
     refused: Option<String>,
     repairs: u64,
@@ -82,7 +84,8 @@ impl State {
         }
         sieve.follow(&wanted);
         let lease = Keeper::start(&wanted, lease_until, rules.commits(), shared.clone(), requests)?;
-        let state = State { rules, wanted, stays, lease, refused: None, repairs: 0, shared, sieve };
+        let state =
+            State { rules, wanted, stays, lease, watch: None, refused: None, repairs: 0, shared, sieve };
         state.await_renewal();
         Ok((state, leftover))
     }
@@ -155,7 +158,7 @@ impl State {
             new.hosts = old.hosts;
         }
         self.wanted = wanted;
-        // The agent's loop waits for this. The commit triggers the watcher of the rules, so they are read back at once.
+        // The agent's loop waits for this. A check follows each commit, so the rules are read back at once.
         self.put(Rules::replace)
     }
 
@@ -213,7 +216,7 @@ impl State {
             return self.install();
         }
         self.sieve.prepare(&self.wanted);
-        match act(&mut self.rules, &self.wanted) {
+        match unwatched(self.watch.as_ref(), || act(&mut self.rules, &self.wanted)) {
             Ok(true) => {
                 self.sieve.follow(&self.wanted);
                 true
@@ -320,7 +323,8 @@ impl State {
     fn put(&mut self, how: fn(&mut Rules, &Ruleset) -> std::result::Result<(), Error>) -> bool {
         let wanted = Wanted { lease: self.lease.lease(), ..self.wanted.clone() };
         self.sieve.prepare(&self.wanted);
-        let refused = how(&mut self.rules, &ruleset(&wanted)).err().map(|error| error.to_string());
+        let outcome = unwatched(self.watch.as_ref(), || how(&mut self.rules, &ruleset(&wanted)));
+        let refused = outcome.err().map(|error| error.to_string());
         self.lease.installed(Some(&self.wanted).filter(|_| refused.is_none()));
         let turns = refused.is_some() != self.refused.is_some();
         if refused.is_some() {

@@ -1,0 +1,73 @@
+//! The watch on all rules of this host: each commit of another program queues a check of ours.
+
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+
+use netlink_sys::Socket;
+use netlink_sys::protocols::NETLINK_NETFILTER;
+
+use super::Request;
+
+/// `NFNLGRP_NFTABLES` of linux/netfilter/nfnetlink.h: the group that reports every committed change.
+const NFTABLES_GROUP: u32 = 7;
+
+/// A handle on the thread that listens.
+#[derive(Clone)]
+pub(super) struct Watch {
+    socket: Arc<Socket>,
+    requests: mpsc::Sender<Request>,
+    /// Whether a check is queued.
+    queued: Arc<AtomicBool>,
+}
+
+impl Watch {
+    /// Starts the thread; warns if that fails.
+    pub(super) fn start(requests: mpsc::Sender<Request>, queued: Arc<AtomicBool>) -> Option<Self> {
+        let watch = Watch { socket: Arc::new(open().map_err(warn).ok()?), requests, queued };
+        let listener = watch.clone();
+        crate::runtime::thread("netfilter-watch", move || listener.listen()).map_err(warn).ok()?;
+        Some(watch)
+    }
+
+    fn listen(&self) {
+        loop {
+            // The contents do not matter. An overrun (ENOBUFS) is news as well: a change was committed.
+            let _ = self.socket.recv(&mut &mut [0; 16][..], 0);
+            if !ask_for_check(&self.requests, &self.queued) {
+                return;
+            }
+        }
+    }
+}
+
+/// Queues a check of the rules; false when their thread has ended. One check covers all earlier commits.
+pub(super) fn ask_for_check(requests: &mpsc::Sender<Request>, queued: &AtomicBool) -> bool {
+    queued.swap(true, Ordering::AcqRel) || requests.send(Request::Check { done: None }).is_ok()
+}
+
+/// Runs our own commits without the watch: for any listener the kernel fills a page of memory with each changed element, and
+/// holds all pages until the commit ends. After a success a check is queued, for what others have committed meanwhile.
+pub(super) fn unwatched<T, E>(watch: Option<&Watch>, commit: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+    let Some(watch) = watch else { return commit() };
+    let _ = watch.socket.drop_membership(NFTABLES_GROUP);
+    let outcome = commit();
+    watch.socket.add_membership(NFTABLES_GROUP).unwrap_or_else(warn);
+    if outcome.is_ok() {
+        ask_for_check(&watch.requests, &watch.queued);
+    }
+    outcome
+}
+
+fn open() -> io::Result<Socket> {
+    let mut socket = Socket::new(NETLINK_NETFILTER)?;
+    socket.bind_auto()?;
+    socket.add_membership(NFTABLES_GROUP)?;
+    Ok(socket)
+}
+
+fn warn(error: impl std::fmt::Display) {
+    tracing::warn!(
+        "cannot watch for changes to the rules, so the agent checks them once a second only: {error}"
+    );
+}
