@@ -30,6 +30,9 @@ use crate::{random, setup};
 
 /// Interval at which time counts: for servers that warm up, and for MAC addresses that are still unknown.
 const TICK: Duration = Duration::from_millis(200);
+/// Pause between two judgements of the servers, as a multiple of the time that one takes; shorter pauses are left out.
+const JUDGE_PAUSE: u32 = 8;
+const REST_MIN: Duration = Duration::from_millis(5);
 /// Intervals at which MAC addresses are looked up if all are known, and connections are counted.
 const LOOK: Duration = Duration::from_secs(1);
 const COUNT: Duration = Duration::from_secs(2);
@@ -133,7 +136,7 @@ impl Worker {
         let (counts, mut found) = unbounded_channel::<(Counted, Time, Duration)>();
         let (mut last, mut counts_at_once) = (None, false);
         let (tests, mut tested) = unbounded_channel::<Vec<(Key, bool)>>();
-        let mut asked = Time::default();
+        let (mut asked, mut rests_until) = (Time::default(), Time::default());
         loop {
             tokio::select! {
                 instruction = instructions.recv() => match instruction {
@@ -146,7 +149,15 @@ impl Worker {
                     None => return,
                 },
                 outcome = outcomes.recv() => match outcome {
-                    Some(outcome) => self.judge.take(outcome),
+                    Some(outcome) => {
+                        // Each judgement is one of all servers, so results that follow it closely wait for each other.
+                        let rest = rests_until.since(clock::now());
+                        if rest >= REST_MIN {
+                            tokio::time::sleep(rest).await;
+                        }
+                        let others = std::iter::from_fn(|| outcomes.try_recv().ok());
+                        [outcome].into_iter().chain(others).for_each(|outcome| self.judge.take(outcome));
+                    }
                     None => return tracing::error!("the thread of the health checks has ended: real servers are not checked"),
                 },
                 Some((found, at, worked)) = found.recv() => {
@@ -178,7 +189,9 @@ impl Worker {
             }
             // Clients that are connecting to a server that has become unhealthy must not wait for the next count, nor
             // must the directors that take over if this one dies.
+            let began = clock::now();
             counts_at_once |= self.decide(now);
+            rests_until = clock::now() + (clock::now().since(began) * JUDGE_PAUSE).min(TICK);
             let pause = |worked: Duration| match counts_at_once {
                 // A pause would last until the next tick.
                 true if worked * COUNT_PAUSE <= COUNT => Duration::ZERO,
