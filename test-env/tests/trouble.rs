@@ -28,7 +28,17 @@ fn wait_all_owned_by(lab: &Lab, hosts: &[usize]) -> Result<()> {
 /// Drops frames on the switch by these nft rules. The hosts in `spared` must take over all clients and keep their incarnations.
 fn costs_others_nothing(hosts: u8, rules: impl Fn(&Lab) -> String, spared: &[usize]) -> Result<()> {
     // A long lease, since the test machine may pause for a second or two.
-    let lab = Lab::start(&Plan::hosts(hosts).lease("3s"))?;
+    let lab = Lab::build(&Plan::hosts(hosts).lease("3s"))?;
+    // Hosts that are neighbours before their agents start must not pass for machines outside the cluster.
+    for host in lab.hosts() {
+        let others = lab.hosts().iter().filter(|other| other.name() != host.name());
+        let known = others
+            .map(|other| format!("neigh replace {} lladdr {} dev eth0 nud stale\n", other.v4(), other.mac()));
+        host.netns().ip(&known.collect::<String>())?;
+        host.start_nameserver()?;
+    }
+    lab.start_agents()?;
+    lab.wait_settled()?;
     sleep(SURVEYED);
     let watch = Prober::new(lab.clients(), 100, 100).watch(EVERY)?;
     let incarnations = || spared.iter().map(|host| lab.host(*host).incarnation()).collect::<Result<Vec<_>>>();

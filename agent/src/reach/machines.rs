@@ -43,6 +43,13 @@ impl Members {
             macs: definition.hosts.iter().filter_map(|host| node.mac_of(&host.name)).collect(),
         }
     }
+
+    /// Whether a machine is a member, by its address or by the MAC address that the kernel knows for it.
+    pub(super) fn has(&self, machine: IpAddr, tables: &Tables) -> bool {
+        let mut neighbours = tables.neighbours4.lines().filter_map(Neighbour::read);
+        self.addresses.contains(&machine)
+            || neighbours.any(|it| machine == it.address && self.macs.contains(&it.mac))
+    }
 }
 
 /// The machines that can be queried on this device, next hops first.
@@ -50,8 +57,15 @@ pub fn candidates(tables: &Tables, device: &str, members: &Members) -> Vec<IpAdd
     let mut found = Vec::new();
     let next_hops = tables.routes4.lines().filter_map(|line| next_hop4(line, device)).map(IpAddr::from);
     let next_hops6 = tables.routes6.lines().filter_map(|line| next_hop6(line, device)).map(IpAddr::from);
-    let neighbours =
-        tables.neighbours4.lines().filter_map(|line| neighbour4(line, device, members)).map(IpAddr::from);
+    // Clients of the shared addresses are neighbours on the device that has these addresses.
+    let devices = [device, &crate::instance::names().shared];
+    let is_other = |it: &Neighbour<'_>| devices.contains(&it.device) && !members.macs.contains(&it.mac);
+    let neighbours = tables
+        .neighbours4
+        .lines()
+        .filter_map(Neighbour::read)
+        .filter(is_other)
+        .map(|it| IpAddr::from(it.address));
     for machine in next_hops.chain(next_hops6).chain(neighbours) {
         if !machine.is_unspecified() && !members.addresses.contains(&machine) && !found.contains(&machine) {
             found.push(machine);
@@ -76,16 +90,27 @@ fn next_hop6(line: &str, device: &str) -> Option<Ipv6Addr> {
     Some(Ipv6Addr::from(u128::from_str_radix(next_hop, 16).ok()?))
 }
 
-/// The neighbour in a line of `/proc/net/arp`: `address type flags MAC mask device`; flag 2: the MAC address is known.
-fn neighbour4(line: &str, device: &str, members: &Members) -> Option<Ipv4Addr> {
-    let fields: Vec<&str> = line.split_whitespace().collect();
-    let mac: Vec<u8> =
-        fields.get(3)?.split(':').filter_map(|byte| u8::from_str_radix(byte, 16).ok()).collect();
-    let flags = u32::from_str_radix(fields.get(2)?.strip_prefix("0x")?, 16).ok()?;
-    // Clients of the shared addresses are neighbours on the device that has these addresses.
-    let is_here = [device, &crate::instance::names().shared].contains(fields.get(5)?);
-    let is_other = is_here && flags & 2 != 0 && !members.macs.iter().any(|member| member[..] == mac);
-    is_other.then(|| fields[0].parse().ok())?
+/// A neighbour whose MAC address is known.
+struct Neighbour<'a> {
+    address: Ipv4Addr,
+    mac: [u8; 6],
+    device: &'a str,
+}
+
+impl<'a> Neighbour<'a> {
+    /// Reads a line of `/proc/net/arp`: `address type flags MAC mask device`; flag 2: the MAC address is known.
+    fn read(line: &'a str) -> Option<Self> {
+        let [address, _, flags, mac, _, device] = line.split_whitespace().collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let flags = u32::from_str_radix(flags.strip_prefix("0x")?, 16).ok()?;
+        let mac: Vec<u8> = mac.split(':').filter_map(|byte| u8::from_str_radix(byte, 16).ok()).collect();
+        (flags & 2 != 0).then_some(Neighbour {
+            address: address.parse().ok()?,
+            mac: mac.try_into().ok()?,
+            device,
+        })
+    }
 }
 
 #[cfg(test)]
@@ -119,5 +144,14 @@ mod tests {
         assert_eq!(candidates(&tables, "eth0", &members), addresses(&["10.0.0.1", "fe80::1", "10.0.0.7"]));
         // A client of the shared addresses, whichever device has these.
         assert_eq!(candidates(&tables, "eth2", &members), addresses(&["10.0.0.7"]));
+    }
+
+    #[test]
+    fn a_machine_is_a_member_by_its_address_or_by_its_mac() {
+        let neighbours4 =
+            "10.0.0.2 0x1 0x2 02:00:00:00:00:02 * eth0\n10.0.0.3 0x1 0x2 02:00:00:00:00:03 * eth0\n";
+        let tables = Tables { neighbours4: neighbours4.into(), ..Tables::default() };
+        let members = Members { addresses: [[10, 0, 0, 1].into()].into(), macs: [[2, 0, 0, 0, 0, 2]].into() };
+        assert_eq!([1, 2, 3].map(|n| members.has([10, 0, 0, n].into(), &tables)), [true, true, false]);
     }
 }

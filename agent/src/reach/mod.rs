@@ -85,7 +85,6 @@ pub fn open(
         wanted: Arc::clone(&wanted),
         members: Arc::clone(&members),
         machines: BTreeMap::new(),
-        found: Default::default(),
         tell,
     };
     let thread = crate::runtime::thread("reach", move || asker.run())?;
@@ -99,8 +98,6 @@ struct Asker {
     members: Arc<Mutex<Members>>,
     /// The machines that have answered, each with the kind of request and the number of surveys without an answer since.
     machines: BTreeMap<IpAddr, (Question, u8)>,
-    /// The machines that the core's rounds try besides, and the time at which the kernel's tables were read for them.
-    found: (Vec<IpAddr>, Option<Instant>),
     tell: mpsc::Sender<Option<bool>>,
 }
 
@@ -127,12 +124,10 @@ impl Asker {
 
     /// Whether machines answer. Known machines are missed if they do not; new ones can only prove that this host is reached.
     fn is_answered(&mut self) -> io::Result<Option<bool>> {
+        let found = self.look_around();
         let known = self.machines.iter().map(|(machine, (question, _))| (*machine, *question));
         let mut asked: Vec<_> = known.collect();
-        if self.found.1.is_none_or(|at| at.elapsed() >= SURVEY_AGAIN) {
-            self.found = (self.candidates(), Some(Instant::now()));
-        }
-        let new = self.found.0.iter().copied().filter(|machine| !self.machines.contains_key(machine));
+        let new = found.into_iter().filter(|machine| !self.machines.contains_key(machine));
         asked.extend(new.map(|machine| (machine, Question::Echo)));
         let answers = self.ask(&asked, self.window, false)?;
         for ((machine, question), answers) in asked.into_iter().zip(&answers) {
@@ -143,7 +138,8 @@ impl Asker {
         Ok(verdict(answers).filter(|answered| *answered || !self.machines.is_empty()))
     }
 
-    fn candidates(&self) -> Vec<IpAddr> {
+    /// Returns the machines that can be queried. Forgets those that have turned out to be members: their answers prove nothing.
+    fn look_around(&mut self) -> Vec<IpAddr> {
         let read = |file| fs::read_to_string(file).unwrap_or_default();
         let tables = Tables {
             routes4: read("/proc/net/route"),
@@ -151,12 +147,13 @@ impl Asker {
             neighbours4: read("/proc/net/arp"),
         };
         let members = self.members.lock();
+        self.machines.retain(|machine, _| !members.has(*machine, &tables));
         candidates(&tables, &self.path.borrow().name, &members)
     }
 
     /// Records the machines that answer, and forgets those that have stopped.
     fn survey(&mut self) -> io::Result<()> {
-        let found = self.candidates();
+        let found = self.look_around();
         let both = [Question::Mac, Question::Echo];
         let asked = found.iter().flat_map(|machine| both.map(|question| (*machine, question)));
         // The question for a MAC address is a broadcast, which every host has to read.
