@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 /// Scripts, and the programs that they build and run.
-const WITH_A_PROGRAM: [(&str, &str); 15] = [
+const WITH_A_PROGRAM: [(&str, &str); 16] = [
     ("demo", "onemac-demo"),
     ("bench/connections", "onemac-connections"),
     ("bench/crowd", "onemac-crowd"),
@@ -20,6 +20,7 @@ const WITH_A_PROGRAM: [(&str, &str); 15] = [
     ("bench/listing", "onemac-listing"),
     ("bench/queries", "onemac-queries"),
     ("bench/reject", "onemac-bench"),
+    ("bench/size", "onemac-size"),
     ("bench/soak", "onemac-soak"),
     ("bench/takeover", "onemac-takeover"),
 ];

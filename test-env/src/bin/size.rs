@@ -1,0 +1,179 @@
+//! The largest definitions of which `onemac check` does not warn, beside a usual one: a start with a host missing, a join, a refused
+//! reload and a death.
+//!
+//! Run by hand through `test-env/bench/size`; no test judges a time.
+
+use std::fs::{self, File};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Parser;
+use onemac_test_env::numbered::{Clients, Load};
+use onemac_test_env::watch::{Signs, logged_since};
+use onemac_test_env::{Host, Lab, Plan, RealServer};
+use onemac_testkit::{progress, say};
+use serde::Serialize;
+
+const LOAD: Load = Load { v4: 50, v6: 50, every: Duration::from_millis(50) };
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Time after a step in which its losses show.
+const AFTERWARDS: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy, Serialize)]
+struct Size {
+    services: u16,
+    slices: u32,
+    /// Checked real servers of each service but the clients' own.
+    servers: u8,
+}
+
+const SIZES: [Size; 4] = [
+    Size { services: 3, slices: 1024, servers: 0 },
+    Size { services: 64, slices: 1024, servers: 0 },
+    Size { services: 16, slices: 4096, servers: 0 },
+    Size { services: 30, slices: 1024, servers: 10 },
+];
+
+#[derive(Serialize)]
+struct Figures {
+    #[serde(flatten)]
+    size: Size,
+    /// Time until two hosts of three answer all clients, and know all real servers as healthy.
+    start_ms: u128,
+    /// Longest silence of a client: while the third host joins, while a host refuses a file of 1 GiB, after a power cut.
+    join_ms: u128,
+    reload_ms: u128,
+    death_ms: u128,
+    leases_lost: usize,
+    answered_twice: usize,
+}
+
+/// A usual definition and the largest ones: a start with a host missing, a join, a refused reload and a death. Fails if a host
+/// loses its lease, or a client is answered twice.
+#[derive(Parser)]
+#[command(name = "test-env/bench/size")]
+struct Options {
+    /// Only the usual size.
+    #[arg(long)]
+    quick: bool,
+    /// Figures as JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+fn main() -> Result<()> {
+    let Options { quick, json } = Options::parse();
+    let _line = progress::show();
+    let sizes = if quick { &SIZES[..1] } else { &SIZES };
+    let mut missed = false;
+    for (number, size) in (1..).zip(sizes) {
+        progress::part("size", number, sizes.len());
+        let figures = measure(*size)?;
+        missed |= figures.leases_lost > 0 || figures.answered_twice > 0;
+        let Figures { start_ms, join_ms, reload_ms, death_ms, leases_lost, answered_twice, .. } = figures;
+        let Size { services, slices, servers } = size;
+        match json {
+            true => say!("{}", serde_json::to_string(&figures)?),
+            false => say!(
+                "{services} services of {slices} slices and {servers} real servers: served after {start_ms} ms; longest \
+                 silence at a join {join_ms} ms, at a reload {reload_ms} ms, at a death {death_ms} ms; {leases_lost} leases \
+                 lost, {answered_twice} answered twice"
+            ),
+        }
+    }
+    if missed {
+        bail!("a goal was missed");
+    }
+    Ok(())
+}
+
+/// Writes the services. The clients' own comes last, by its place and by its name.
+fn services(size: Size, servers: &[RealServer]) -> String {
+    let servers: Vec<String> =
+        servers.iter().map(|server| format!("{{ address: {} }}", server.v4())).collect();
+    let backends = match servers.is_empty() {
+        true => String::new(),
+        false => format!(
+            ", backends: {{ engine: nft, method: direct, check: {{ type: tcp, port: 80 }}, servers: [{}] }}",
+            servers.join(", ")
+        ),
+    };
+    let other = |n| format!("  - {{ name: s{n}, ports: [{}], protocols: [tcp]{backends} }}\n", 10_000 + n);
+    let others: String = (1..size.services).map(other).collect();
+    format!("services:\n{others}  - {{ name: the-clients, ports: [7007], protocols: [udp] }}\n")
+}
+
+fn measure(size: Size) -> Result<Figures> {
+    let mut plan = Plan::hosts(3);
+    plan.definition.slices = size.slices;
+    plan.definition.vips.truncate(if size.servers > 0 { 1 } else { 2 });
+    let lab = Lab::build(&plan)?;
+    let servers: Vec<RealServer> =
+        (1..=size.servers).map(|number| RealServer::start(&lab, number)).collect::<Result<_>>()?;
+    servers.iter().try_for_each(RealServer::hold_vips)?;
+    plan.definition.more = services(size, &servers);
+    lab.hosts().iter().try_for_each(|host| host.write_definition(&plan.definition))?;
+    lab.start_responders()?;
+    let clients =
+        Clients::start(lab.clients(), Load { v6: if size.servers > 0 { 0 } else { LOAD.v6 }, ..LOAD })?;
+    let served = |by: &[u8]| {
+        let from = Instant::now();
+        lab.wait_until(&format!("{by:?} answer all clients"), PATIENCE, || {
+            let serve = (1..=3).all(|host| (clients.served_by(host) > 0) == by.contains(&host));
+            Ok(serve && clients.all_answered_since(from))
+        })
+    };
+
+    let began = Instant::now();
+    lab.hosts()[..2].iter().try_for_each(Host::start_agent)?;
+    served(&[1, 2])?;
+    lab.wait_until("all real servers are healthy", PATIENCE, || servers_are_healthy(lab.host(1)))?;
+    let start_ms = began.elapsed().as_millis();
+    lab.wait_settled()?;
+
+    let step = |act: &dyn Fn() -> Result<()>, by: &[u8]| {
+        let from = Instant::now();
+        act()?;
+        served(by)?;
+        sleep(AFTERWARDS);
+        lab.wait_settled().map(|_| (from, Instant::now()))
+    };
+    let join = step(&|| lab.host(3).start_agent(), &[1, 2, 3])?;
+    let reload = step(&|| reload_huge_file(lab.host(1)), &[1, 2, 3])?;
+    let death = step(&|| lab.host(3).power_off(), &[1, 2])?;
+
+    let results = clients.stop()?;
+    let silence = |(from, to)| {
+        results.longest_silence(from, to).map(|silence| silence.length.as_millis()).context("no clients")
+    };
+    let mut signs = Signs::default();
+    for host in lab.hosts() {
+        logged_since(host, 0)?.iter().for_each(|line| signs.note(line));
+    }
+    Ok(Figures {
+        size,
+        start_ms,
+        join_ms: silence(join)?,
+        reload_ms: silence(reload)?,
+        death_ms: silence(death)?,
+        leases_lost: signs.lapses + signs.stalls,
+        answered_twice: results.twice().len(),
+    })
+}
+
+fn servers_are_healthy(host: &Host) -> Result<bool> {
+    let status = host.agent_status()?;
+    let services = status["services"].as_array().context("no services in the status")?;
+    let mut servers = services.iter().filter_map(|service| service["backends"].as_array()).flatten();
+    Ok(servers.all(|server| server["healthy"] == true))
+}
+
+fn reload_huge_file(host: &Host) -> Result<()> {
+    let (file, definition) = (host.definition_path(), fs::read(host.definition_path())?);
+    File::options().write(true).open(&file)?.set_len(1 << 30)?;
+    let reload = host.onemac(&["reload"])?;
+    fs::write(file, definition)?;
+    ensure!(reload.code == 2, "{reload:?}");
+    Ok(())
+}
