@@ -24,6 +24,9 @@ const DATABASES: [(u16, &str); 6] = [
     (27017, "MongoDB"),
 ];
 
+/// Most slices of all services together with which `test-env/bench/size` runs.
+const SLICES_TRIED: u32 = 64 * 1024;
+
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}; {}", self.what, self.advice)
@@ -31,14 +34,32 @@ impl fmt::Display for Note {
 }
 
 impl Definition {
-    /// The gaps: services whose clients need another one too, databases that may get two writers, and services and
-    /// routers without a check.
+    /// The gaps: services whose clients need another one too, databases that may get two writers, services and
+    /// routers without a check, and more slices than the kernel moves in time.
     #[must_use]
     pub fn notes(&self) -> Vec<Note> {
         let companions = self.companions().into_iter();
         let companions = companions
             .map(|it| Note { what: format!("service {}: {}", it.service, it.why), advice: it.advice });
-        companions.chain(self.writers()).chain(self.unchecked()).chain(self.ways_out()).collect()
+        companions
+            .chain(self.writers())
+            .chain(self.unchecked())
+            .chain(self.ways_out())
+            .chain(self.size())
+            .collect()
+    }
+
+    /// Each slice of each service is an element in the kernel, which examines all of them at each move.
+    fn size(&self) -> Option<Note> {
+        let services = self.services.len() as u32;
+        (services * self.slices > SLICES_TRIED).then(|| Note {
+            what: format!(
+                "{services} services of {} slices each: the kernel needs seconds to move them, and hosts may lose their leases \
+                 meanwhile",
+                self.slices
+            ),
+            advice: format!("write `slices: {}`, or fewer services with more ports each", 1 << (SLICES_TRIED / services).ilog2()),
+        })
     }
 
     /// Databases of which one host at a time may be written to, by their usual ports.

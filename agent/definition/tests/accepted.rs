@@ -678,3 +678,16 @@ fn a_router_without_a_check_of_its_way_out_is_told() {
         "services: [{ name: default, check: { type: exec, command: [/usr/bin/ping, 198.51.100.1] } }]\n";
     assert_eq!(told(checked), [""; 0]);
 }
+
+#[test]
+fn more_slices_than_were_tried_are_told() {
+    let advice = |services: u16, slices: u32| {
+        let service = |n| format!("  - {{ name: s{n}, ports: [{}] }}\n", 10_000 + n);
+        let services: String = (0..services).map(service).collect();
+        let notes = accept(&format!("{TWO_HOSTS}slices: {slices}\nservices:\n{services}")).notes();
+        notes.into_iter().find(|note| note.what.contains("slices each")).map(|note| note.advice)
+    };
+    assert_eq!((advice(64, 1024), advice(16, 4096)), (None, None));
+    assert!(advice(17, 4096).is_some_and(|advice| advice.contains("`slices: 2048`")));
+    assert!(advice(64, 2048).is_some_and(|advice| advice.contains("`slices: 1024`")));
+}
