@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::dns::Prober;
+use onemac_test_env::machine::undisturbed;
 use onemac_test_env::tcp::Crowd;
 use onemac_test_env::{Host, Lab, Netns, Plan, addr, ask_udp, client_v4, client_v6, fetch_tcp};
 use serde_json::Value;
@@ -264,7 +265,12 @@ impl Tunnel {
 /// IPsec's key exchange and its packets, which have no ports, reach the same host, and stay there when their slice moves.
 #[test]
 fn a_protocol_without_ports_goes_with_the_ports_of_its_service() -> Result<()> {
-    let mut plan = Plan::hosts(2);
+    undisturbed(keys_and_packets_reach_one_host)
+}
+
+fn keys_and_packets_reach_one_host() -> Result<()> {
+    // No query is repeated, so a pause of the machine must not cost a lease.
+    let mut plan = Plan::hosts(2).lease("3s");
     plan.definition.more =
         "services:\n  - { name: ipsec, ports: [500], protocols: [udp, esp], track: sessions }\n".into();
     let lab = Lab::build(&plan)?;

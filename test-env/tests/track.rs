@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use onemac_test_env::machine::undisturbed;
 use onemac_test_env::tcp::{Crowd, Load};
 use onemac_test_env::{Host, Lab, Plan, Server, addr, ask_udp, client_v4, fetch_tcp, owned_slices};
 use serde_json::Value;
@@ -197,6 +198,10 @@ fn standing(lab: &Lab) -> Result<Vec<(u64, Value, u64)>> {
 /// datagrams to the shared addresses nor existing connections. When there is room, all is as before.
 #[test]
 fn a_full_table_turns_away_new_connections_and_nothing_else() -> Result<()> {
+    undisturbed(with_a_full_table)
+}
+
+fn with_a_full_table() -> Result<()> {
     const PORT: u16 = 7;
     let mut plan = Plan::hosts(2);
     // Filling and flushing keep a processor busy, which must not cost a lease.
