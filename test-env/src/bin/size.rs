@@ -1,5 +1,5 @@
-//! The largest definitions of which `onemac check` does not warn, beside a usual one: a start with a host missing, a join, a refused
-//! reload and a death.
+//! Definitions with as many slices as `onemac check` takes without a warning, and one with many real servers, beside a usual one:
+//! a start with a host missing, a join, a refused reload and a death.
 //!
 //! Run by hand through `test-env/bench/size`; no test judges a time.
 
