@@ -239,7 +239,7 @@ fn rules_that_can_not_be_put_back_take_the_shared_device_down() -> Result<()> {
     scene.wait("h2 receives probes", || {
         Ok(host.status()?["hosts"][0]["seen_ms"]["v4"].as_u64().is_some_and(|ms| ms < 1000))
     })?;
-    scene.wait("h2 no longer warns of its rules", || Ok(!tells(host, "rules")?))?;
+    ensure!(!tells(host, "rules")?, "{}", host.status()?["warnings"]);
     let log = host.agent_log(1000);
     ensure!(!log.contains("clients do not reach this host"), "{log}");
     scene.end(&[(from, closed)])
