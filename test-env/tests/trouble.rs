@@ -35,8 +35,8 @@ fn costs_others_nothing(hosts: u8, rules: impl Fn(&Lab) -> String, spared: &[usi
         let known = others
             .map(|other| format!("neigh replace {} lladdr {} dev eth0 nud stale\n", other.v4(), other.mac()));
         host.netns().ip(&known.collect::<String>())?;
-        host.start_nameserver()?;
     }
+    lab.start_nameservers()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     sleep(SURVEYED);

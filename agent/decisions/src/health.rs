@@ -182,7 +182,7 @@ impl Healths {
                 r.state.serves() && !r.blind && !r.ill.contains_key(service) && !r.drained.contains(service)
             })
         };
-        let is_away = !node.state().serves() || node.as_member().blind;
+        let is_away = !node.state().serves() || node.is_blind();
         let changed =
             if is_away { self.returning.begin_anew(now) } else { self.returning.ended(now, is_needed) };
         let changed = changed.into_iter().filter(|service| could_serve(&self.checked, service));

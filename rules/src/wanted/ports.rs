@@ -58,7 +58,7 @@ fn named(protocol: Protocol) -> Value {
 }
 
 fn is_raw(field: RawField, protocol: Protocol) -> Statement {
-    Statement::Compare(Expr::Raw(field), Op::Eq, Value::Raw(vec![protocol.number()]))
+    has(field, &[protocol.number()])
 }
 
 fn has(field: RawField, bytes: &[u8]) -> Statement {
@@ -74,10 +74,9 @@ impl Plan<'_> {
 
     /// Test that an IPv4 packet without options is for a shared address.
     pub(super) fn for_vip4(&self) -> Statement {
-        let daddr = Expr::Raw(IP4_DADDR);
         match self.only_vip(&self.vips4) {
-            Some(vip) => Statement::Compare(daddr, Op::Eq, Value::Raw(vip.octets().to_vec())),
-            None => Statement::In(daddr, VIPS4_RAW.into()),
+            Some(vip) => has(IP4_DADDR, &vip.octets()),
+            None => Statement::In(Expr::Raw(IP4_DADDR), VIPS4_RAW.into()),
         }
     }
 
@@ -171,7 +170,7 @@ impl Plan<'_> {
                     self.judge_for(
                         service,
                         vec![
-                            Statement::Compare(Expr::Raw(IP4_FIRST), Op::Eq, Value::Raw(vec![IP4_PLAIN])),
+                            has(IP4_FIRST, &[IP4_PLAIN]),
                             which.says_plain4(),
                             is_for,
                             Statement::Compare(IP4_FRAGMENT, Op::Eq, Value::Zero4),
@@ -214,7 +213,7 @@ impl Plan<'_> {
             let mut statements = error.to_vec();
             if quoted.is_ip4 {
                 statements.extend([
-                    Statement::Compare(Expr::Raw(QUOTED_FIRST), Op::Eq, Value::Raw(vec![IP4_PLAIN])),
+                    has(QUOTED_FIRST, &[IP4_PLAIN]),
                     Statement::Compare(QUOTED_OFFSET, Op::Eq, Value::Zero),
                 ]);
             }
@@ -232,8 +231,7 @@ impl Plan<'_> {
         for service in self.by_port() {
             let Some(is_for) = self.is_for(service, quoted.is_ip4) else { continue };
             rules.extend(service.portless.iter().map(|(number, _)| {
-                let is_this =
-                    Statement::Compare(Expr::Raw(quoted.protocol), Op::Eq, Value::Raw(vec![*number]));
+                let is_this = has(quoted.protocol, &[*number]);
                 let errors = [is_this, is_for.clone(), goto(&service.errors_chain())];
                 rule(
                     "An error about a packet without ports.",

@@ -7,6 +7,7 @@ use super::{
     direct::HERE,
     drop,
     fields::{ARP, IP, IP6, SOURCE4, SOURCE6, WHOLE4, WHOLE6},
+    forward::{TCP, UDP},
     goto, jump, rule,
 };
 use crate::model::*;
@@ -15,9 +16,6 @@ use crate::model::*;
 const RELAYED: &str = "relayed";
 /// Chain that makes a fingerprint of a packet, in its mark.
 const FINGERPRINT: &str = "fingerprint";
-
-const TCP: Value = Value::Named(6, "tcp");
-const UDP: Value = Value::Named(17, "udp");
 
 /// Numbers of bytes behind the IP header that a fingerprint is made of: the largest one that the packet has. 8 are a
 /// UDP header. One more each from there to 14, so that the smallest datagrams differ by all they carry: not only

@@ -5,7 +5,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::{
-    IPPROTO_ICMPV6, Plan, Service, VIPS4, VIPS6, accept, chain, drop, goto, hooked, rule, sets::fixed,
+    IPPROTO_ICMPV6, Plan, Service, VIPS4, VIPS6, accept, chain, drop,
+    forward::{TCP, UDP},
+    goto, hooked, rule,
+    sets::fixed,
 };
 use crate::{jhash::jhash, model::*};
 
@@ -23,8 +26,6 @@ const UNTRACKED: &str = "untracked";
 pub(super) const BEHIND_CONNTRACK: i32 = -199;
 pub(super) const RAW: i32 = -300;
 
-const TCP: Value = Value::Named(6, "tcp");
-const UDP: Value = Value::Named(17, "udp");
 const ICMP: Value = Value::Named(1, "icmp");
 
 impl Plan<'_> {
