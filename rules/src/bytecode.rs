@@ -1,9 +1,10 @@
-//! Rules and sets in the kernel's terms, still as plain data: the expressions that nf_tables runs.
+//! Rules in the kernel's terms, still as plain data: the expressions that nf_tables runs.
 //!
 //! The expressions are the ones that nft itself generates for the same text, in the same registers; a test
 //! holds the two side by side (`nft --debug=netlink`). Attribute numbers are libnftnl's.
 
 mod expressions;
+mod objects;
 
 use std::ffi::CStr;
 
@@ -55,21 +56,6 @@ const ARPHRD_ETHER: u16 = 1;
 
 /// Label 110 of a connection, among its 128.
 const BEGUN_HERE: [u8; 16] = (1u128 << 110).to_ne_bytes();
-
-/// nft's numbers for the types of set keys (its datatype.h).
-const TYPE_INTEGER: u32 = 4;
-const TYPE_IPADDR: u32 = 7;
-const TYPE_IP6ADDR: u32 = 8;
-const TYPE_ETHERADDR: u32 = 9;
-const TYPE_INET_PROTOCOL: u32 = 12;
-const TYPE_INET_SERVICE: u32 = 13;
-const TYPE_ICMP_TYPE: u32 = 14;
-const TYPE_MARK: u32 = 19;
-const TYPE_ICMP6_TYPE: u32 = 29;
-const TYPE_TIME: u32 = 43;
-const TYPE_IFINDEX: u32 = 20;
-/// Bits of each type in the type number of a key that has several.
-const TYPE_BITS: u32 = 6;
 
 /// Test of the packet that must precede the read of a header field.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -388,9 +374,6 @@ const NFTA_FIB_F_IIF: u32 = 1 << 3;
 const NFTA_FIB_F_PRESENT: u32 = 1 << 5;
 const NFT_EXTHDR_F_PRESENT: u32 = 1;
 const NFT_EXTHDR_OP_IPV6: u32 = 0;
-/// linux/netfilter_arp.h.
-const NF_ARP_IN: u32 = 0;
-const NF_ARP_OUT: u32 = 1;
 /// linux/if_packet.h.
 const PACKET_HOST: u8 = 0;
 const IPPROTO_FRAGMENT: u8 = 44;
@@ -529,99 +512,6 @@ impl Value {
                 bytes.resize(libc::IFNAMSIZ, 0);
                 bytes
             }
-        }
-    }
-}
-
-impl KeyType {
-    /// nft's number for the type; the kernel only keeps it.
-    pub(crate) fn number(self) -> u32 {
-        match self {
-            Self::Ipv4 => TYPE_IPADDR,
-            Self::Ipv6 => TYPE_IP6ADDR,
-            Self::Time => TYPE_TIME,
-            Self::Device => TYPE_IFINDEX,
-            Self::Mac => TYPE_ETHERADDR,
-            Self::Mark => TYPE_MARK,
-            Self::IcmpType => TYPE_ICMP_TYPE,
-            Self::Icmpv6Type => TYPE_ICMP6_TYPE,
-            Self::Slice { .. } | Self::Raw(_) => TYPE_INTEGER,
-            Self::RawPair(..) => TYPE_INTEGER << TYPE_BITS | TYPE_INTEGER,
-            Self::Protocol => TYPE_INET_PROTOCOL,
-            Self::ProtocolPort => TYPE_INET_PROTOCOL << TYPE_BITS | TYPE_INET_SERVICE,
-            Self::Ipv4Port => TYPE_IPADDR << TYPE_BITS | TYPE_INET_SERVICE,
-            Self::Ipv6Port => TYPE_IP6ADDR << TYPE_BITS | TYPE_INET_SERVICE,
-        }
-    }
-
-    /// Length of a key in bytes.
-    pub(crate) fn len(self) -> u32 {
-        match self {
-            Self::Ipv4 | Self::Device | Self::Mark | Self::Slice { .. } => 4,
-            Self::Ipv6 => 16,
-            Self::Mac => 6,
-            Self::IcmpType | Self::Icmpv6Type | Self::Protocol => 1,
-            Self::Raw(field) => field.len,
-            Self::RawPair(a, b) => a.len.next_multiple_of(4) + b.len.next_multiple_of(4),
-            Self::Time | Self::ProtocolPort | Self::Ipv4Port => 8,
-            Self::Ipv6Port => 20,
-        }
-    }
-}
-
-impl Set {
-    /// Flags of the set in the kernel.
-    pub(crate) fn flags(&self) -> u32 {
-        let timeout = if self.timeout == Timeout::Never { 0 } else { libc::NFT_SET_TIMEOUT };
-        let map = if self.data.is_some() { libc::NFT_SET_MAP } else { 0 };
-        let dynamic = if self.filled == Filled::ByCommits { 0 } else { libc::NFT_SET_EVAL };
-        (timeout | map | dynamic) as u32
-    }
-}
-
-impl DataType {
-    /// nft's number for the type, and the length in bytes.
-    pub(crate) fn number_and_len(self) -> (u32, u32) {
-        match self {
-            // linux/netfilter/nf_tables.h: NFT_DATA_VERDICT, and the size of one.
-            Self::Verdict => (0xffff_ff00, 16),
-            Self::Mac => (TYPE_ETHERADDR, 6),
-            Self::Mark => (TYPE_MARK, 4),
-        }
-    }
-}
-
-impl Place {
-    /// The kernel's type of chains at this hook.
-    pub(crate) fn kind(&self) -> &'static CStr {
-        match self {
-            Self::Translation | Self::Masquerading => c"nat",
-            Self::Rerouting => c"route",
-            _ => c"filter",
-        }
-    }
-}
-
-impl Hook {
-    /// The kernel's number of the hook. (`NF_INET_INGRESS` is another family's.)
-    pub(crate) fn number(&self) -> u32 {
-        match self.place {
-            Place::Ingress(_) => 0,
-            Place::Egress(_) => 1,
-            Place::Input => libc::NF_INET_LOCAL_IN as u32,
-            Place::Prerouting | Place::Translation => libc::NF_INET_PRE_ROUTING as u32,
-            Place::Postrouting | Place::Masquerading => libc::NF_INET_POST_ROUTING as u32,
-            Place::Output | Place::Rerouting => libc::NF_INET_LOCAL_OUT as u32,
-            Place::ArpInput => NF_ARP_IN,
-            Place::ArpOutput => NF_ARP_OUT,
-        }
-    }
-
-    /// Device of a netdev hook.
-    pub(crate) fn device(&self) -> Option<&str> {
-        match &self.place {
-            Place::Ingress(device) | Place::Egress(device) => Some(device),
-            _ => None,
         }
     }
 }

@@ -1,0 +1,83 @@
+//! Gaps of correct definitions, of which `onemac check` tells.
+
+mod common;
+
+use common::{TWO_HOSTS, accept};
+
+/// The advice of `check` for services, each by its name.
+#[test]
+fn ports_without_their_companions_are_told() {
+    let told = |services: &str| {
+        let definition = accept(&format!("{TWO_HOSTS}services: [{services}]\n"));
+        let told = definition.companions().into_iter().map(|it| format!("{}: {}", it.service, it.advice));
+        told.collect::<Vec<_>>()
+    };
+    assert_eq!(told("{ name: ftp, ports: [20, 21] }"), ["ftp: add `follows: default` to ftp"]);
+    assert_eq!(
+        told("{ name: web, ports: [80, 443] }, { name: dns, ports: [53], protocols: [udp, tcp] }"),
+        [""; 0]
+    );
+    let ipsec = |protocols: &str| format!("{{ name: ipsec, ports: [500, 4500], protocols: [{protocols}] }}");
+    assert_eq!(told(&ipsec("udp")), ["ipsec: add `esp` to the `protocols` of ipsec"]);
+    assert_eq!(told(&ipsec("udp, esp")), [""; 0]);
+    for right in [
+        "{ name: ftp, ports: [20, 21], follows: default }",
+        "{ name: ftp, ports: [20, 21, 40000-40100] }",
+        "{ name: ftp, ports: [20, 21] }, { name: data, ports: [40000-40100], follows: ftp }",
+        "{ name: ftp, ports: [20, 21], mode: 'off' }",
+        "{ name: all, ports: [1-65535], protocols: [tcp, udp], mode: single }",
+        "{ name: vpn, ports: [500, 4500], protocols: [udp], mode: single }, { name: default, follows: vpn }",
+        "{ name: vpn, ports: [500, 4500], protocols: [udp], mode: single }, { name: default, mode: single }",
+    ] {
+        assert_eq!(told(right), [""; 0], "{right}");
+    }
+    let vpn = "{ name: vpn, ports: [1194], protocols: [udp], mode: single }";
+    assert_eq!(told(vpn), ["vpn: write `- { name: default, follows: vpn }`"]);
+}
+
+#[test]
+fn services_that_nobody_checks_are_told_in_one_note() {
+    let told = |services: &str| {
+        let definition = accept(&format!("{TWO_HOSTS}services: [{services}]\n"));
+        definition.notes().into_iter().map(|note| note.what).collect::<Vec<_>>()
+    };
+    let web = "{ name: web, ports: [80], check: { type: tcp } }";
+    assert_eq!(told(web), [""; 0]);
+    let some = format!(
+        "{web}, {{ name: a, ports: [81] }}, {{ name: b, ports: [82] }}, {{ name: c, ports: [83], mode: 'off' }}"
+    );
+    assert!(matches!(&told(&some)[..], [one] if one.starts_with("no `check` of a, b:")), "{:?}", told(&some));
+    assert_eq!(accept(TWO_HOSTS).notes().len(), 1);
+    let alone: String = TWO_HOSTS.lines().take(5).map(|line| format!("{line}\n")).collect();
+    assert_eq!(accept(&alone).notes(), []);
+}
+
+#[test]
+fn a_router_without_a_check_of_its_way_out_is_told() {
+    let told = |more: &str| {
+        let notes = accept(&format!("{TWO_HOSTS}router: true\n{more}")).notes();
+        notes.into_iter().map(|note| note.advice).collect::<Vec<_>>()
+    };
+    for unchecked in ["", "services: [{ name: default, track: sessions }]\n"] {
+        assert!(
+            matches!(&told(unchecked)[..], [one] if one.contains("give `default` a `check`")),
+            "{unchecked}"
+        );
+    }
+    let checked =
+        "services: [{ name: default, check: { type: exec, command: [/usr/bin/ping, 198.51.100.1] } }]\n";
+    assert_eq!(told(checked), [""; 0]);
+}
+
+#[test]
+fn more_slices_than_were_tried_are_told() {
+    let advice = |services: u16, slices: u32| {
+        let service = |n| format!("  - {{ name: s{n}, ports: [{}] }}\n", 10_000 + n);
+        let services: String = (0..services).map(service).collect();
+        let notes = accept(&format!("{TWO_HOSTS}slices: {slices}\nservices:\n{services}")).notes();
+        notes.into_iter().find(|note| note.what.contains("slices each")).map(|note| note.advice)
+    };
+    assert_eq!((advice(64, 1024), advice(16, 4096)), (None, None));
+    assert!(advice(17, 4096).is_some_and(|advice| advice.contains("`slices: 2048`")));
+    assert!(advice(64, 2048).is_some_and(|advice| advice.contains("`slices: 1024`")));
+}
