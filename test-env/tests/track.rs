@@ -1,5 +1,6 @@
 //! Services in conntrack: which packets it tracks, and which not.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -167,6 +168,18 @@ impl<'a> Filler<'a> {
         bail!("the table does not become full: {} of {}", conntrack_count(self.host)?, self.max)
     }
 
+    /// Waits until a check passes with a table that is full before and after it. Entries of other traffic, such as the
+    /// agent's echo requests, end at any time and leave room; each attempt replaces them by entries that stay.
+    fn when_full(&mut self, lab: &Lab, what: &str, mut check: impl FnMut() -> Result<()>) -> Result<()> {
+        let attempt = || {
+            self.fill()?;
+            check()?;
+            ensure!(conntrack_count(self.host)? >= self.max, "the table did not stay full");
+            Ok(true)
+        };
+        lab.wait_until(what, PATIENCE * 4, attempt).map(drop)
+    }
+
     fn flush(&self) -> Result<()> {
         self.host.netns().run("conntrack", &["-F"]).map(drop)
     }
@@ -248,37 +261,36 @@ fn with_a_full_table() -> Result<()> {
     ensure!(crowd.report().by_host.contains_key(&1), "{}", crowd.report());
     let before = standing(&lab)?;
 
-    filler.fill()?;
-    lab.wait_until("a warning", PATIENCE, || {
-        let Some(warning) = table_warning(full)? else { return Ok(false) };
-        let told = warning.to_string();
+    let max = filler.max;
+    filler.when_full(&lab, "a warning", || {
+        let told = table_warning(full)?.context("no warning")?.to_string();
         ensure!(
-            told.contains(&format!("full ({} entries)", filler.max)) && told.contains("nf_conntrack_max"),
+            told.contains(&format!("full ({max} entries)")) && told.contains("nf_conntrack_max"),
             "{told}"
         );
-        Ok(true)
+        let table = &full.status()?["conntrack"];
+        ensure!(table["count"] == max && table["max"] == max, "{table}");
+        let told = full.onemac(&["status"])?.stdout;
+        ensure!(told.contains("this host drops new connections"), "{told}");
+        Ok(())
     })?;
-    let table = &full.status()?["conntrack"];
-    ensure!(table["count"] == filler.max && table["max"] == filler.max, "{table}");
-    let told = full.onemac(&["status"])?.stdout;
-    ensure!(told.contains("this host drops new connections"), "{told}");
     ensure!(table_warning(other)?.is_none(), "the other host's table is full too");
 
-    // An entry may have ended by itself, which leaves room for another.
-    lab.wait_until("no new connection to come about", PATIENCE * 4, || {
-        filler.fill()?;
+    filler.when_full(&lab, "no new connection to come about", || {
         let through =
             to_full.iter().take(5).filter(|client| connects(**client, Duration::from_secs(3)).is_ok());
         let through: Vec<_> = through.collect();
         ensure!(through.is_empty(), "{through:?} connected");
-        Ok(true)
+        Ok(())
     })?;
-    for client in &to_other {
-        connects(*client, PATIENCE)?;
-    }
-    let names = ask_all()?;
-    ensure!(names == answered, "datagrams have gone elsewhere: {names:?}, not {answered:?}");
-    crowd.wait_unbroken("with a full table", PATIENCE)?;
+    filler.when_full(&lab, "all other traffic", || {
+        for client in &to_other {
+            connects(*client, PATIENCE)?;
+        }
+        let names = ask_all()?;
+        ensure!(names == answered, "datagrams have gone elsewhere: {names:?}, not {answered:?}");
+        crowd.wait_unbroken("with a full table", PATIENCE).map(drop)
+    })?;
     let now = standing(&lab)?;
     ensure!(
         now == before,
@@ -286,7 +298,6 @@ fn with_a_full_table() -> Result<()> {
         full.agent_log(50),
         other.agent_log(50)
     );
-    ensure!(conntrack_count(full)? == filler.max, "the table was not full all the time");
 
     // A quick remedy for an operator without time to look for the cause.
     let drained = full.onemac(&["drain"])?;
@@ -308,6 +319,32 @@ fn with_a_full_table() -> Result<()> {
     crowd.wait_unbroken("with room again", PATIENCE)?;
     let now: Vec<_> = standing(&lab)?.into_iter().map(|(life, _, owned)| (life, owned)).collect();
     ensure!(now == before, "{now:?}, not {before:?}");
+    Ok(())
+}
+
+/// The kernel refuses the agent's echo requests while conntrack's table is full, which is likely on a host that has just got all
+/// clients. A rule has the same effect at a known moment. The host must not take itself for cut off.
+#[test]
+fn a_host_that_may_not_send_echo_requests_takes_over_from_a_dead_one() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2))?;
+    let (left, dead) = (lab.host(1), lab.host(2));
+    let _server = left.start_server(INSIDE)?;
+    // The first surveys follow each other closely, and would find the other way to ask.
+    lab.wait_until("the router to answer in three surveys", PATIENCE * 3, || {
+        let echoes = left.netns().run("conntrack", &["-L", "-p", "icmp"])?;
+        let answered = echoes.lines().filter(|echo| !echo.contains("UNREPLIED"));
+        let surveys: BTreeSet<_> =
+            answered.filter_map(|echo| echo.split(' ').find(|word| word.starts_with("id="))).collect();
+        Ok(surveys.len() >= 3)
+    })?;
+    let rules = "table inet refuse { chain output { type filter hook output priority filter; \
+                 icmp type echo-request drop; icmpv6 type echo-request drop; }; }";
+    left.netns().run("nft", &[rules])?;
+    dead.power_off()?;
+    lab.wait_settled()?;
+    for client in client_v4(20) {
+        fetch_tcp(lab.clients(), client, (addr::VIP4, INSIDE).into(), 1000, PATIENCE)?;
+    }
     Ok(())
 }
 

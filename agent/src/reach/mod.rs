@@ -129,7 +129,7 @@ impl Asker {
         let mut asked: Vec<_> = known.collect();
         let new = found.into_iter().filter(|machine| !self.machines.contains_key(machine));
         asked.extend(new.map(|machine| (machine, Question::Echo)));
-        let answers = self.ask(&asked, self.window, false)?;
+        let answers = self.ask(&mut asked, self.window, false)?;
         for ((machine, question), answers) in asked.into_iter().zip(&answers) {
             if verdict([*answers]) == Some(true) {
                 self.machines.insert(machine, (question, 0));
@@ -158,9 +158,9 @@ impl Asker {
         let asked = found.iter().flat_map(|machine| both.map(|question| (*machine, question)));
         // The question for a MAC address is a broadcast, which every host has to read.
         let echoes = |machine: &IpAddr| self.machines.get(machine) == Some(&(Question::Echo, 0));
-        let asked: Vec<_> =
+        let mut asked: Vec<_> =
             asked.filter(|(machine, question)| *question == Question::Echo || !echoes(machine)).collect();
-        let answers = self.ask(&asked, LONGEST, true)?;
+        let answers = self.ask(&mut asked, LONGEST, true)?;
         // A machine that falls silent now may be the first sign of this host's trouble, so keep it for another survey.
         self.machines.values_mut().for_each(|(_, silent)| *silent += 1);
         self.machines.retain(|_, (_, silent)| *silent < SILENT_MAX);
@@ -176,18 +176,29 @@ impl Asker {
     }
 
     /// Sends each machine several requests, and returns the answers that arrive `within` this time. A survey ends early when the
-    /// core wants to know.
-    fn ask(&self, asked: &[(IpAddr, Question)], within: Duration, survey: bool) -> io::Result<Vec<Answers>> {
+    /// core wants to know. Where this host's own kernel refuses an echo request, `asked` changes to the other question.
+    fn ask(
+        &self,
+        asked: &mut [(IpAddr, Question)],
+        within: Duration,
+        survey: bool,
+    ) -> io::Result<Vec<Answers>> {
         let mut answers = vec![0; asked.len()];
         if asked.is_empty() {
             return Ok(answers);
         }
         let PathState { index, mac, name, .. } = self.path.borrow().clone();
-        let asks_for_macs = asked.iter().any(|(_, question)| *question == Question::Mac);
-        let wire = Wire::open(index, mac, &name, asks_for_macs)?;
+        let mut wire = Wire::open(index, mac, &name)?;
         let began = Instant::now();
         for number in 0..QUESTIONS as u8 {
-            asked.iter().for_each(|(machine, question)| wire.send(*machine, *question, number));
+            for (machine, question) in &mut *asked {
+                if *question == Question::Echo && wire.send_echo(*machine, number) == Err(Refused) {
+                    *question = Question::Mac;
+                }
+                if *question == Question::Mac {
+                    wire.ask_for_mac(*machine)?;
+                }
+            }
             let end = began + within * (u32::from(number) + 1) / QUESTIONS as u32;
             loop {
                 if survey && self.wanted.load(Ordering::Relaxed) {
@@ -221,12 +232,16 @@ struct Wire {
     round: u16,
 }
 
+/// Netfilter has dropped a request, as it does while conntrack's table is full. That says nothing about the network.
+#[derive(PartialEq, Eq)]
+struct Refused;
+
 /// ICMP's types of an echo request and its reply.
 const ECHO4: (u8, u8) = (8, 0);
 const ECHO6: (u8, u8) = (128, 129);
 
 impl Wire {
-    fn open(index: u32, mac: [u8; 6], device: &str, asks_for_macs: bool) -> io::Result<Self> {
+    fn open(index: u32, mac: [u8; 6], device: &str) -> io::Result<Self> {
         let echoes = |domain, protocol| {
             let socket = Socket::new(domain, Type::RAW, Some(protocol)).ok()?;
             socket.set_nonblocking(true).ok()?;
@@ -238,24 +253,27 @@ impl Wire {
         if echoes.iter().all(Option::is_none) {
             return Err(io::ErrorKind::NotConnected.into());
         }
-        // A packet socket receives frames before this host's own rules.
-        let frames = || PacketSocket::open_for(index, libc::ETH_P_ALL as u16, &answers_of_neighbours());
         Ok(Wire {
             index,
             mac,
-            frames: asks_for_macs.then(frames).transpose()?,
+            frames: None,
             echoes,
             round: u16::from_le_bytes(crate::random::bytes().unwrap_or_default()),
         })
     }
 
-    /// Sends a request. Errors are ignored: a request that is not sent gets no answer.
-    fn send(&self, machine: IpAddr, question: Question, number: u8) {
-        if question == Question::Mac {
-            let frame = discovery::question(MacAddr(self.mac), machine);
-            let _ = self.frames.as_ref().zip(frame).map(|(frames, frame)| frames.send(&frame));
-            return;
-        }
+    /// Asks for a machine's MAC address. A failure to send is ignored: that request gets no answer.
+    fn ask_for_mac(&mut self, machine: IpAddr) -> io::Result<()> {
+        // A packet socket receives frames before this host's own rules.
+        let open = || PacketSocket::open_for(self.index, libc::ETH_P_ALL as u16, &answers_of_neighbours());
+        let frames = self.frames.take().map_or_else(open, Ok)?;
+        let _ = discovery::question(MacAddr(self.mac), machine).map(|frame| frames.send(&frame));
+        self.frames = Some(frames);
+        Ok(())
+    }
+
+    /// Sends an echo request. Failures other than a refusal are ignored: that request gets no answer.
+    fn send_echo(&self, machine: IpAddr, number: u8) -> std::result::Result<(), Refused> {
         let (socket, (request, _), to) = match machine {
             IpAddr::V4(_) => (&self.echoes[0], ECHO4, SocketAddr::new(machine, 0)),
             IpAddr::V6(ip) => (&self.echoes[1], ECHO6, SocketAddrV6::new(ip, 0, 0, self.index).into()),
@@ -264,7 +282,10 @@ impl Wire {
         // For IPv6 the kernel computes the checksum.
         let sum = checksum(&echo, 1);
         echo[2..4].copy_from_slice(&sum.to_be_bytes());
-        let _ = socket.as_ref().map(|socket| socket.send_to(&echo, &to.into()));
+        match socket.as_ref().map(|socket| socket.send_to(&echo, &to.into())) {
+            Some(Err(error)) if error.raw_os_error() == Some(libc::EPERM) => Err(Refused),
+            _ => Ok(()),
+        }
     }
 
     /// The next answer: machine, kind and number of the request. A neighbour's answer counts for the last request.
