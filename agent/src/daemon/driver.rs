@@ -1,19 +1,24 @@
 //! The loop: it waits, tells the agent what has happened, and carries out its decisions.
 
 mod definition;
+mod inputs;
 mod outputs;
 mod requests;
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use onemac_core::node::Input;
 use onemac_core::report::HostState;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::exchange::Via;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 
+use self::inputs::Notice;
+pub use self::inputs::{Inputs, Sources};
 pub use self::requests::Requests;
 use super::checks::Checks;
 use super::connection_lists::Connections;
@@ -22,11 +27,10 @@ use super::housekeeping::Housekeeping;
 use super::probes::Probes;
 use super::real_servers::RealServers;
 use super::run_files::RunFiles;
-use super::signals::Signals;
+use super::signals::{End, Ends};
 use super::transports::Transports;
-use crate::clock::{self, Alarm};
-use crate::control::server::Question;
-use crate::failure::{Failure, Result};
+use crate::clock;
+use crate::failure::Result;
 use crate::gossip::socket::{Datagram, Incoming};
 use crate::kernel::netfilter::Committed;
 use crate::kernel::{Kernel, PathState};
@@ -44,27 +48,6 @@ pub enum Ended {
     HandedOver,
     /// No host could take over: the kernel serves until its lease runs out, or an agent goes on.
     KernelServes,
-}
-
-/// Events that can wake the loop.
-pub struct Inputs {
-    /// Timer for the agent's deadlines.
-    pub alarm: Alarm,
-    /// Messages received by the gossip socket.
-    pub incoming: mpsc::Receiver<Incoming>,
-    /// Queue that passes chitchat's datagrams on.
-    pub gossip_in: mpsc::Sender<Datagram>,
-    /// Bodies that chitchat has received.
-    pub spread_bodies: mpsc::UnboundedReceiver<Vec<u8>>,
-    /// Signal that any frame of another machine has arrived; only used while no messages come.
-    pub frames: mpsc::Receiver<()>,
-    /// Whether machines outside the cluster answer this host; `None` if there are none to ask.
-    pub answers: mpsc::Receiver<Option<bool>>,
-    /// State of the packet path: whether clients reach this host, and by which device.
-    pub path: watch::Receiver<PathState>,
-    pub commits: mpsc::UnboundedReceiver<Committed>,
-    pub questions: mpsc::Receiver<Question>,
-    pub signals: Signals,
 }
 
 /// The agent, and all that carries out its decisions.
@@ -101,12 +84,10 @@ impl Driver {
     }
 
     async fn run(&mut self, mut inputs: Inputs) -> Result<()> {
-        let mut gossip_ended = Box::pin(self.transports.anti_entropy.ended());
-        let mut datagrams = Vec::new();
+        let (mut datagrams, mut ends) = (Vec::new(), Ends::default());
         self.carry_out().await;
         while !self.ends() {
             self.transports.follow_device(clock::now(), &self.path);
-            let leaves = self.agent.state() == HostState::Leaving;
             tokio::select! {
                 () = inputs.alarm.wait(self.transports.due(clock::now(), &self.agent)) => {
                     // A heartbeat acknowledges earlier messages, so these are read first.
@@ -121,22 +102,9 @@ impl Driver {
                     continue;
                 },
                 1.. = inputs.incoming.recv_many(&mut datagrams, TURN) => self.receive(datagrams.drain(..), &inputs.gossip_in),
-                Some(body) = inputs.spread_bodies.recv() => {
-                    let now = self.now();
-                    self.agent.receive(now, [(Via::AntiEntropy, &body[..])]);
-                }
-                Some(()) = inputs.frames.recv() => {
-                    let now = self.now();
-                    self.transports.heard_frame(now, &mut self.agent);
-                }
-                Some(answered) = inputs.answers.recv() => self.handle(Input::Reached(answered)),
-                committed = inputs.commits.recv() => {
-                    let Committed { change, ok } =
-                        committed.ok_or_else(|| Failure::failed("the netfilter thread has ended unexpectedly"))?;
-                    self.house.counts.answered(clock::now(), change, ok);
-                    self.handle(Input::Committed { change, ok });
-                }
-                Ok(()) = inputs.path.changed() => self.follow_path(inputs.path.borrow_and_update().clone()),
+                Some(notice) = inputs.notices.next() => if self.take_notice(notice, &mut ends).await?.is_break() {
+                    return Ok(());
+                },
                 outcome = self.checks.outcome() => {
                     let (outcome, now) = (outcome?, self.now());
                     self.house.counts.tried(&outcome);
@@ -157,26 +125,45 @@ impl Driver {
                     lists.iter().for_each(|(host, list)| self.transports.send(host, list));
                     self.handle(Input::Scanned(scan));
                 },
-                Some(question) = inputs.questions.recv() => self.answer(question).await,
                 Some(Ok(checked)) = self.requests.restart.checks.join_next() => self.requests.restart.decide(clock::now(), checked),
-                Some(()) = inputs.signals.hangup.recv() => self.read_file_again(),
-                is_second = inputs.signals.end.received(leaves) => match is_second {
-                    true => {
-                        tracing::warn!("a second signal to end: this host ends without handing its slices over");
-                        return Ok(());
-                    }
-                    false => self.leave(),
-                },
-                ended = &mut gossip_ended => {
-                    let why = ended.err().map_or_else(|| "without a reason".into(), |e| format!("{e:#}"));
-                    return Err(failed!("gossip has ended: {why}"));
-                }
             }
             self.follow_up().await;
         }
         // The last report is leaving through the socket's queue; the core no longer waits for it.
         tokio::time::sleep(Duration::from_millis(20)).await;
         Ok(())
+    }
+
+    /// Acts on a notice; breaks if the agent is to end at once.
+    async fn take_notice(&mut self, notice: Notice, ends: &mut Ends) -> Result<ControlFlow<()>> {
+        match notice {
+            Notice::Body(body) => {
+                let now = self.now();
+                self.agent.receive(now, [(Via::AntiEntropy, &body[..])]);
+            }
+            Notice::Frame => {
+                let now = self.now();
+                self.transports.heard_frame(now, &mut self.agent);
+            }
+            Notice::Reached(answered) => self.handle(Input::Reached(answered)),
+            Notice::Committed(Committed { change, ok }) => {
+                self.house.counts.answered(clock::now(), change, ok);
+                self.handle(Input::Committed { change, ok });
+            }
+            Notice::Path(path) => self.follow_path(path),
+            Notice::Question(question) => self.answer(question).await,
+            Notice::Hangup => self.read_file_again(),
+            Notice::End => match ends.note(clock::now(), self.agent.state() == HostState::Leaving) {
+                End::First => self.leave(),
+                End::Same => {}
+                End::Second => {
+                    tracing::warn!("a second signal to end: this host ends without handing its slices over");
+                    return Ok(ControlFlow::Break(()));
+                }
+            },
+            Notice::Failed(failure) => return Err(failure),
+        }
+        Ok(ControlFlow::Continue(()))
     }
 
     /// Returns the time for the agent's next input. The agent learns first until when the kernel serves, if that is news.
@@ -196,7 +183,7 @@ impl Driver {
     /// Gives the agent the frames on the service wire; returns whether any was new.
     fn receive_frames(&mut self) -> bool {
         let now = self.now();
-        self.transports.receive_frames(now, &mut self.agent)
+        self.transports.receive_frames(now, &mut self.agent, self.context.definition.hosts.len() - 1)
     }
 
     /// Gives the agent datagrams that came together, in one step.

@@ -82,11 +82,14 @@ impl Transports {
     }
 
     /// Gives the agent the frames on the service wire; returns whether any was new. Forged frames and copies cause no step.
-    pub fn receive_frames(&mut self, now: Time, agent: &mut Agent) -> bool {
+    pub fn receive_frames(&mut self, now: Time, agent: &mut Agent, others: usize) -> bool {
         let frames = self.beacon.read(now, agent.pause());
         let messages = agent.frames.read(now, &frames);
         if messages.is_empty() {
             return false;
+        }
+        if messages.len() == others && frames.len() == others {
+            self.beacon.end_pause();
         }
         self.heard_frame(now, agent);
         agent.receive(now, messages.into_iter().map(|message| (Via::Frame, message)));

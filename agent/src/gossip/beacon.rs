@@ -62,6 +62,8 @@ impl Beacon {
     /// Waits for a frame, unless the next reading has a fixed time.
     pub async fn wait(&mut self) {
         if self.rest.is_some() || self.ended {
+            // Frames that come meanwhile do not wake the loop.
+            self.waiting = None;
             return std::future::pending().await;
         }
         if let Err(error) = self.frame().await {
@@ -98,11 +100,12 @@ impl Beacon {
             Ok(false) => self.rest = Some(now + REST),
             Err(error) => self.end(&error),
         }
-        if self.rest.is_some() {
-            // Frames that come meanwhile do not wake the loop.
-            self.waiting = None;
-        }
         frames
+    }
+
+    /// Ends the pause, as no more frames are expected.
+    pub fn end_pause(&mut self) {
+        self.rest = None;
     }
 
     fn end(&mut self, error: &io::Error) {
