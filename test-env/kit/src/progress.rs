@@ -4,6 +4,7 @@
 //! call [`show`].
 
 use std::borrow::Cow;
+use std::io::Write;
 use std::sync::OnceLock;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -62,11 +63,12 @@ pub fn pass(what: &str, span: Duration) {
     }
 }
 
-/// Prints a line of the results.
+/// Prints a line of the results, unless the reader has gone, as `head` does.
 pub fn print(result: &str) {
+    let print = || drop(writeln!(std::io::stdout(), "{result}"));
     match LINE.get() {
-        Some(line) => line.suspend(|| println!("{result}")),
-        None => println!("{result}"),
+        Some(line) => line.suspend(print),
+        None => print(),
     }
 }
 
