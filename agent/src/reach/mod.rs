@@ -37,7 +37,7 @@ use crate::kernel::{PathState, discovery};
 /// Time between the first two surveys; it doubles up to [`SURVEY_EVERY`], since not all hosts are known at first.
 const SURVEY_AGAIN: Duration = Duration::from_secs(2);
 const SURVEY_EVERY: Duration = Duration::from_secs(60);
-/// Time between two reads of the sockets during a round.
+/// Time between two reads of the sockets during a round for the core.
 const TURN: Duration = Duration::from_millis(10);
 /// Number of surveys without an answer after which a machine is not queried any more.
 const SILENT_MAX: u8 = 2;
@@ -214,7 +214,8 @@ impl Asker {
                 if left.is_zero() {
                     break;
                 }
-                thread::sleep(left.min(TURN));
+                // A survey is woken when the core wants to know.
+                thread::park_timeout(if survey { left } else { left.min(TURN) });
             }
         }
         Ok(answers)
