@@ -19,6 +19,7 @@ pub mod link;
 pub mod lock;
 mod membership;
 pub mod netfilter;
+mod open_settings;
 mod own_programs;
 pub mod packet;
 pub mod packet_filter;
@@ -27,7 +28,7 @@ mod reverse_path;
 pub mod rtnl;
 pub mod sysctl;
 pub mod trial;
-mod way_back;
+pub mod way_back;
 pub mod xdp;
 
 use std::net::IpAddr;

@@ -19,6 +19,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::link::{Device, Events, Links, ServiceDevice};
 use super::membership::Membership;
+use super::open_settings::OpenSettings;
 use super::{Kernel, sysctl};
 use crate::director::neighbours;
 use crate::events::{Kind, News};
@@ -62,8 +63,11 @@ pub(super) struct PacketPath {
     pub replaced: bool,
     /// Whether everything was removed and nothing may be made any more.
     pub ended: bool,
+    /// Repairs of the rules so far, as the last check found them.
+    rule_repairs: u64,
     fight: Fight,
     membership: Membership,
+    settings: OpenSettings,
 }
 
 /// Facts about devices on which the rules depend.
@@ -108,8 +112,10 @@ impl PacketPath {
             remade: false,
             replaced: false,
             ended: false,
+            rule_repairs: 0,
             fight: Fight::default(),
             membership: Membership::default(),
+            settings: OpenSettings::default(),
         }
     }
 
@@ -150,10 +156,12 @@ impl Kernel {
             self.netfilter.rebase(path.wanted.clone(), Sources::new()).await?;
             path.based = Some(base);
             path.remade = true;
-        } else if !std::mem::take(&mut path.replaced)
-            && let Some(why) = self.netfilter.check().await?.refused
-        {
-            return Err(failed!("the rules do not stand: {why}"));
+        } else if !std::mem::take(&mut path.replaced) {
+            let rules = self.netfilter.check().await?;
+            path.rule_repairs = rules.repairs;
+            if let Some(why) = rules.refused {
+                return Err(failed!("the rules do not stand: {why}"));
+            }
         }
         path.service = service;
         // Even without a program to attach, the agent looks once for one of an earlier agent.
@@ -185,13 +193,13 @@ impl Kernel {
         }
         let (of_shared, mut of_service) = settings(&path.wanted, takes_v6);
         of_service.extend(forwarding(&path.wanted).await?);
-        {
+        if !path.settings.are_met(of_shared.iter().chain(&of_service)) {
             let mut sysctls = self.sysctls.lock();
             repairs.extend(sysctls.make_way(&of_shared)?);
             repairs.extend(sysctls.apply(&of_service)?);
+            // The settings of the shared device vanish with it, so there is nothing to restore.
+            repairs.extend(sysctl::apply_unremembered(&of_shared)?);
         }
-        // The settings of the shared device vanish with it, so there is nothing to restore.
-        repairs.extend(sysctl::apply_unremembered(&of_shared)?);
         if let Some(made) = all.iter().find(|made| !made.device.up) {
             // The agent itself takes the devices down when the rules are gone.
             if !self.gate.is_shut() {
@@ -346,7 +354,7 @@ impl Kernel {
                     );
                     self.warnings.events().tell(News::warning(Kind::Repaired, what));
                 }
-                let rules = self.netfilter.check().await.map_or(0, |state| state.repairs);
+                let rules = path.rule_repairs;
                 self.note_fight(&mut path.fight, !repairs.is_empty(), rules, repairs.first());
             }
             Err(error) => self.warnings.raise(

@@ -1,8 +1,9 @@
 //! Kernel settings: read, compare, write, remember, restore.
 
 use std::fs;
-use std::io::{ErrorKind, Read};
+use std::io::{self, ErrorKind};
 use std::net::IpAddr;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use onemac_rules::sysctl::Sysctl;
@@ -294,13 +295,16 @@ fn write_checked(setting: &Sysctl) -> Result<()> {
 /// Reads the present value of a setting.
 pub fn read(path: &str) -> Result<u32> {
     let full = Path::new("/proc/sys").join(path);
+    fs::File::open(&full).and_then(|file| number(&file)).map_err(cannot!("read {}", full.display()))
+}
+
+/// Reads the present value of an open setting.
+pub(super) fn number(file: &fs::File) -> io::Result<u32> {
     // The kernel gives the whole number in one read, and no file size tells its length.
     let mut bytes = [0; 32];
-    let length = fs::File::open(&full)
-        .and_then(|mut file| file.read(&mut bytes))
-        .map_err(cannot!("read {}", full.display()))?;
+    let length = file.read_at(&mut bytes, 0)?;
     let text = String::from_utf8_lossy(&bytes[..length]);
-    text.trim().parse().map_err(|_| failed!("{} holds `{}`, not a number", full.display(), text.trim()))
+    text.trim().parse().map_err(|_| io::Error::other(format!("it holds `{}`, not a number", text.trim())))
 }
 
 fn write(path: &str, value: u32) -> Result<()> {

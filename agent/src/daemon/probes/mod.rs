@@ -111,9 +111,9 @@ impl Probes {
     ) -> Vec<Input> {
         let Self { answers, own, seen, .. } = self;
         own.follow(now, &path.name);
-        let next_hops = kernel.way_back.next_hops();
+        let way_back = &kernel.way_back;
         // First, so that a host whose probes resume after a standstill has its answers already.
-        let mut inputs = answers.turn(&Here { now, context, node, path, own, seen, next_hops });
+        let mut inputs = answers.turn(&Here { now, context, node, path, own, seen, way_back });
         inputs.extend(self.look_for_probes(now, context, node, path, kernel));
         inputs
     }

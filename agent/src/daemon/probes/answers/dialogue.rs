@@ -42,7 +42,7 @@ impl Dialogue {
             true => interval,
             // A machine that answers again is asked more often, to be sure of it soon.
             false if self.silent => AGAIN,
-            false if self.history != u32::MAX => WARY,
+            false if !self.is_calm() => WARY,
             false => interval,
         };
         let waits = waits.min(interval);
@@ -73,6 +73,11 @@ impl Dialogue {
     /// Whether the last questions have no answer, not a single one.
     pub fn is_cut_off(&self) -> bool {
         self.misses >= SILENT
+    }
+
+    /// Whether none of the last 32 questions has stayed unanswered.
+    pub fn is_calm(&self) -> bool {
+        self.history == u32::MAX
     }
 
     /// Whether all answers fail to come, or many of them.

@@ -32,10 +32,13 @@ use super::{version_of, versions};
 use crate::daemon::context::Context;
 use crate::kernel::PathState;
 use crate::kernel::discovery::{answer, proof, request};
+use crate::kernel::way_back::WayBack;
 use crate::messages::Warning;
 use crate::setup::DEFAULT_SERVICE;
 
+/// Least time between two turns, and the same while no answer is missing.
 const TURN: Duration = Duration::from_millis(50);
+const CALM_TURN: Duration = Duration::from_millis(150);
 /// Time without a turn after which this host counts as having stood still.
 const STOOD: Duration = Duration::from_millis(500);
 /// Interval of questions for a shared address, of the first IP version and of the second; and while this host joins.
@@ -60,8 +63,7 @@ pub(super) struct Here<'a> {
     pub(super) path: &'a PathState,
     pub(super) own: &'a Own,
     pub(super) seen: &'a Seen,
-    /// Next hops of this host's routes on the service wire.
-    pub(super) next_hops: Vec<IpAddr>,
+    pub(super) way_back: &'a WayBack,
 }
 
 /// Questions for one shared address.
@@ -129,7 +131,18 @@ impl Answers {
         let findings = self.findings(here, &serving);
         self.stand_in(here, &serving, &findings, &wire);
         self.wire = Some(wire);
-        self.tell(now, findings, here.node.state() == HostState::Joining)
+        let joins = here.node.state() == HostState::Joining;
+        if !joins && self.is_calm() {
+            self.next_turn = now + CALM_TURN;
+        }
+        self.tell(now, findings, joins)
+    }
+
+    /// Whether no question has to be repeated soon, and no client waits for this host as a stand-in.
+    fn is_calm(&self) -> bool {
+        let questions = self.questions.values().map(|question| &question.dialogue);
+        let mut dialogues = questions.chain(self.routers.values().map(|router| &router.dialogue));
+        !self.stand_in.is_on() && dialogues.all(Dialogue::is_calm)
     }
 
     /// Notes a machine that answers for a shared address, and that the core already knows.
@@ -240,9 +253,10 @@ impl Answers {
     }
 
     fn ask_routers(&mut self, here: &Here<'_>, wire: &Wire) {
-        self.routers.retain(|router, _| here.next_hops.contains(router));
-        let interval = ROUTERS * here.next_hops.len() as u32;
-        for address in &here.next_hops {
+        let next_hops = here.way_back.next_hops();
+        self.routers.retain(|router, _| next_hops.contains(router));
+        let interval = ROUTERS * next_hops.len() as u32;
+        for address in &next_hops {
             let version = version_of(address);
             let Some(own) = here.own.address(version, &here.context.definition.vips) else { continue };
             let router = self.routers.entry(*address).or_default();
@@ -265,7 +279,9 @@ impl Answers {
             if here.now < *next {
                 continue;
             }
-            *next = here.now + proofs::interval(definition.hosts.len(), is_second > 0);
+            // A late turn does not delay the following proofs.
+            let interval = proofs::interval(definition.hosts.len(), is_second > 0);
+            *next = (*next + interval).max(here.now + interval * 3 / 4);
             let vip = definition.vips.iter().find(|vip| version_of(vip) == version);
             let own = here.own.address(version, &definition.vips).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
             let own = (MacAddr(here.path.mac), own);

@@ -23,6 +23,11 @@ pub fn who<'a>(serving: &[&'a str], mute: &BTreeSet<&str>) -> Option<&'a str> {
 }
 
 impl StandIn {
+    /// Whether this host stands in.
+    pub fn is_on(&self) -> bool {
+        self.questions.is_some()
+    }
+
     /// Answers the clients of a mute host, if this host stands in.
     pub fn follow(
         &mut self,
