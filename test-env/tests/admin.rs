@@ -199,7 +199,10 @@ fn a_definition_by_which_nobody_would_serve_is_refused_and_taken_back() -> Resul
     write(&[3, 4], &new)?;
     lab.host(1).start_agent()?;
     lab.host(2).start_agent()?;
-    let all = |one: usize, other: usize| owns(lab.host(one)) + owns(lab.host(other)) == 1024;
+    let all = |one: usize, other: usize| {
+        let owned = [one, other].map(|host| owns(lab.host(host)));
+        owned[0] + owned[1] == 1024 && !owned.contains(&0)
+    };
     wait_for(&lab, "the old hosts to serve", || Ok(all(1, 2)))?;
     let watch = ask(&lab)?;
     write(&[1, 2], &new)?;
@@ -207,7 +210,8 @@ fn a_definition_by_which_nobody_would_serve_is_refused_and_taken_back() -> Resul
         says(lab.host(host), 1, &["reload"], &["nobody would serve", "h3, h4", "--force"])?;
     }
     thread::sleep(Duration::from_secs(2));
-    ensure!(all(1, 2), "half a refusal");
+    // A host that had taken the refused file would have left by now, and would not return.
+    wait_for(&lab, "both old hosts to serve still", || Ok(all(1, 2)))?;
     // The new machines start, and wait for the old ones until these have the file.
     lab.host(3).start_agent()?;
     lab.host(4).start_agent()?;
