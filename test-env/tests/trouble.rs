@@ -9,8 +9,8 @@ use onemac_test_env::{Delay, Lab, Plan, SlowCable, Way, What, owned_slices, warn
 
 const EVERY: Duration = Duration::from_millis(100);
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Time in which every agent has found the machines that answer it.
-const SURVEYED: Duration = Duration::from_secs(5);
+/// Time in which every agent has found the machines that answer it: the third survey ends 7.2 s after the start.
+const SURVEYED: Duration = Duration::from_secs(8);
 
 fn wait_all_owned_by(lab: &Lab, hosts: &[usize]) -> Result<()> {
     let all = u64::from(lab.definition().slices);
