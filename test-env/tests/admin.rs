@@ -210,8 +210,7 @@ fn a_definition_by_which_nobody_would_serve_is_refused_and_taken_back() -> Resul
         says(lab.host(host), 1, &["reload"], &["nobody would serve", "h3, h4", "--force"])?;
     }
     thread::sleep(Duration::from_secs(2));
-    // A host that had taken the refused file would have left by now, and would not return.
-    wait_for(&lab, "both old hosts to serve still", || Ok(all(1, 2)))?;
+    ensure!(all(1, 2), "half a refusal");
     // The new machines start, and wait for the old ones until these have the file.
     lab.host(3).start_agent()?;
     lab.host(4).start_agent()?;

@@ -168,16 +168,17 @@ impl<'a> Filler<'a> {
         bail!("the table does not become full: {} of {}", conntrack_count(self.host)?, self.max)
     }
 
-    /// Waits until a check passes with a table that is full before and after it. Entries of other traffic, such as the
-    /// agent's echo requests, end at any time and leave room; each attempt replaces them by entries that stay.
-    fn when_full(&mut self, lab: &Lab, what: &str, mut check: impl FnMut() -> Result<()>) -> Result<()> {
-        let attempt = || {
+    /// Runs a check with a full table, and again only if the table has not stayed full. Entries of other traffic, such as the
+    /// agent's echo requests, end at any time; each attempt replaces them by entries that stay.
+    fn when_full(&mut self, mut check: impl FnMut() -> Result<()>) -> Result<()> {
+        for _ in 0..10 {
             self.fill()?;
-            check()?;
-            ensure!(conntrack_count(self.host)? >= self.max, "the table did not stay full");
-            Ok(true)
-        };
-        lab.wait_until(what, PATIENCE * 4, attempt).map(drop)
+            let outcome = check();
+            if conntrack_count(self.host)? == self.max {
+                return outcome;
+            }
+        }
+        bail!("the table was not full all the time")
     }
 
     fn flush(&self) -> Result<()> {
@@ -262,12 +263,16 @@ fn with_a_full_table() -> Result<()> {
     let before = standing(&lab)?;
 
     let max = filler.max;
-    filler.when_full(&lab, "a warning", || {
-        let told = table_warning(full)?.context("no warning")?.to_string();
-        ensure!(
-            told.contains(&format!("full ({max} entries)")) && told.contains("nf_conntrack_max"),
-            "{told}"
-        );
+    filler.when_full(|| {
+        lab.wait_until("a warning", PATIENCE, || {
+            let Some(warning) = table_warning(full)? else { return Ok(false) };
+            let told = warning.to_string();
+            ensure!(
+                told.contains(&format!("full ({max} entries)")) && told.contains("nf_conntrack_max"),
+                "{told}"
+            );
+            Ok(true)
+        })?;
         let table = &full.status()?["conntrack"];
         ensure!(table["count"] == max && table["max"] == max, "{table}");
         let told = full.onemac(&["status"])?.stdout;
@@ -276,14 +281,16 @@ fn with_a_full_table() -> Result<()> {
     })?;
     ensure!(table_warning(other)?.is_none(), "the other host's table is full too");
 
-    filler.when_full(&lab, "no new connection to come about", || {
+    // An entry may have ended by itself, which leaves room for another.
+    lab.wait_until("no new connection to come about", PATIENCE * 4, || {
+        filler.fill()?;
         let through =
             to_full.iter().take(5).filter(|client| connects(**client, Duration::from_secs(3)).is_ok());
         let through: Vec<_> = through.collect();
         ensure!(through.is_empty(), "{through:?} connected");
-        Ok(())
+        Ok(true)
     })?;
-    filler.when_full(&lab, "all other traffic", || {
+    filler.when_full(|| {
         for client in &to_other {
             connects(*client, PATIENCE)?;
         }
