@@ -18,7 +18,7 @@ use onemac_decisions::exchange::Via;
 use tokio::sync::mpsc;
 
 use self::inputs::Notice;
-pub use self::inputs::{Inputs, Sources};
+pub use self::inputs::{Inputs, NoticeSources};
 pub use self::requests::Requests;
 use super::checks::Checks;
 use super::connection_lists::Connections;

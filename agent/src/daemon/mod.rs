@@ -45,7 +45,7 @@ use self::checkpoint::CheckpointFile;
 use self::checks::Checks;
 use self::connection_lists::Connections;
 use self::context::Context;
-use self::driver::{Driver, Ended, Inputs, Requests, Sources};
+use self::driver::{Driver, Ended, Inputs, NoticeSources, Requests};
 use self::housekeeping::Housekeeping;
 use self::probes::Probes;
 use self::real_servers::RealServers;
@@ -263,7 +263,7 @@ async fn serve(
         frame_watch::open(path.clone(), definition.timing.heartbeat, &context.warnings)?;
     let (reach, answers) = reach::open(path.clone(), &setup::timing(definition))?;
     let alarm = Alarm::new().map_err(cannot!("make a timer"))?;
-    let sources = Sources { bodies: spread_bodies, frames, answers, path, commits, questions, signals };
+    let sources = NoticeSources { bodies: spread_bodies, frames, answers, path, commits, questions, signals };
     let inputs = Inputs { alarm, incoming, gossip_in, notices: sources.merge(anti_entropy.ended()) };
     let transports =
         Transports::new(socket, anti_entropy, beacon, frame_watch, reach, context.warnings.clone());

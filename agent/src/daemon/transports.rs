@@ -82,6 +82,7 @@ impl Transports {
     }
 
     /// Gives the agent the frames on the service wire; returns whether any was new. Forged frames and copies cause no step.
+    /// No pause follows a reading with one message for each of the `others` hosts, and nothing else.
     pub fn receive_frames(&mut self, now: Time, agent: &mut Agent, others: usize) -> bool {
         let frames = self.beacon.read(now, agent.pause());
         let messages = agent.frames.read(now, &frames);

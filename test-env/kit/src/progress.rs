@@ -4,7 +4,7 @@
 //! call [`show`].
 
 use std::borrow::Cow;
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::sync::OnceLock;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -64,8 +64,14 @@ pub fn pass(what: &str, span: Duration) {
 }
 
 /// Prints a line of the results, unless the reader has gone, as `head` does.
+///
+/// # Panics
+/// When the output fails for another reason, as `println!` does.
 pub fn print(result: &str) {
-    let print = || drop(writeln!(std::io::stdout(), "{result}"));
+    let print = || match writeln!(std::io::stdout(), "{result}") {
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => panic!("cannot print the results: {error}"),
+        _ => {}
+    };
     match LINE.get() {
         Some(line) => line.suspend(print),
         None => print(),

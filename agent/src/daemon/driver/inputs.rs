@@ -46,7 +46,7 @@ pub enum Notice {
 }
 
 /// Sources of the notices.
-pub struct Sources {
+pub struct NoticeSources {
     pub bodies: mpsc::UnboundedReceiver<Vec<u8>>,
     pub frames: mpsc::Receiver<()>,
     pub answers: mpsc::Receiver<Option<bool>>,
@@ -56,13 +56,13 @@ pub struct Sources {
     pub signals: Signals,
 }
 
-impl Sources {
+impl NoticeSources {
     /// Merges the sources, and the end of chitchat's task.
     pub fn merge(
         self,
         gossip_ended: impl Future<Output = anyhow::Result<()>> + 'static,
     ) -> SelectAll<LocalBoxStream<'static, Notice>> {
-        let Sources { mut bodies, frames, answers, path, mut commits, questions, signals } = self;
+        let NoticeSources { mut bodies, frames, answers, path, mut commits, questions, signals } = self;
         let paths = stream::unfold(path, async |mut path| {
             path.changed().await.ok()?;
             let state = path.borrow_and_update().clone();
