@@ -7,8 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use nix::sys::signal::{SigHandler, Signal, signal};
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -51,23 +50,21 @@ fn open_log() -> io::Result<(Log, bool)> {
 fn start_log(log: &Log, journal: bool) {
     // chitchat warns of every dead seed in every round; the core tells which hosts are alive. netlink_proto takes news
     // of settings that it cannot decode for an error.
-    let filter = EnvFilter::try_from_env("ONEMAC_LOG")
-        .unwrap_or_else(|_| EnvFilter::new("info,chitchat=error,netlink_proto=off"));
+    let usual = Targets::new()
+        .with_default(LevelFilter::INFO)
+        .with_targets([("chitchat", LevelFilter::ERROR), ("netlink_proto", LevelFilter::OFF)]);
+    let asked = std::env::var("ONEMAC_LOG").ok().and_then(|text| text.parse().ok());
     let fields = if journal { LevelFilter::INFO } else { LevelFilter::OFF };
-    let filter = match format!("{}={fields}", events::JOURNAL).parse() {
-        Ok(directive) => filter.add_directive(directive),
-        Err(_) => filter,
-    };
+    let filter = asked.unwrap_or(usual).with_target(events::JOURNAL, fields);
     if journal {
         tracing_subscriber::registry().with(filter).with(Entries(log.clone())).init();
     } else {
         let writer = log.clone();
-        tracing_subscriber::fmt()
-            .with_env_filter(filter)
+        let lines = tracing_subscriber::fmt::layer()
             .with_writer(move || writer.clone())
             .with_ansi(io::stderr().is_terminal())
-            .with_target(false)
-            .init();
+            .with_target(false);
+        tracing_subscriber::registry().with(filter).with(lines).init();
     }
     // The usual hook writes to standard error itself, and would delay the end until its output is read.
     panic::set_hook(Box::new(|panic| {
