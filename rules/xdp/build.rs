@@ -38,7 +38,9 @@ fn clang() -> Option<String> {
 }
 
 fn compiles(clang: &str, out: &Path) -> bool {
-    let flags = ["-O2", "-g", "-target", "bpf", "-Wall", "-Wextra", "-Werror", "-c", SOURCE, "-o"];
+    // v3 has arithmetic of 32 bits, which the hash consists of; Linux knows it since 5.1.
+    let flags =
+        ["-O2", "-mcpu=v3", "-g", "-target", "bpf", "-Wall", "-Wextra", "-Werror", "-c", SOURCE, "-o"];
     match Command::new(clang).args(flags).arg(out).output() {
         Ok(done) if done.status.success() => true,
         Ok(done) => {

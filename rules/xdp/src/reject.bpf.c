@@ -161,6 +161,9 @@ INLINE int judge(const struct settings *set, u32 number, const u32 *client, int 
     u32 slice = (((u64)hash * set->slices) >> 32) % MAX_SLICES;
     if (!(service->foreign[slice / 32] & (1u << (slice % 32))))
         return XDP_PASS;
+    // An agent that has ended renews nothing: the rules alone decide then.
+    if (coarse_ns() >= set->until_ns)
+        return XDP_PASS;
     u64 *count = map_lookup(&dropped, &number);
     if (count)
         *count += 1;
@@ -173,6 +176,14 @@ INLINE u32 service_of(u32 protocol, u32 port) {
     if (!having)
         return UNKNOWN;
     return protocol == IPPROTO_TCP ? having->tcp : having->udp;
+}
+
+// The verdict on a packet for a shared address. `ports` are both of them, as on the wire.
+INLINE int by_service(const struct settings *set, const u32 *client, int words, u32 protocol, int unbroken, u32 ports) {
+    if (!set->by_port || !unbroken || (protocol != IPPROTO_TCP && protocol != IPPROTO_UDP))
+        return judge(set, 0, client, words, 0, 0);
+    u32 service = service_of(protocol, __builtin_bswap16(ports >> 16));
+    return service == UNKNOWN ? XDP_PASS : judge(set, service, client, words, ports & 0xffff, 1);
 }
 
 // Whether a frame has all of a packet, and the packet its ports. The rules look at no other either.
@@ -192,27 +203,22 @@ INLINE int reject(struct xdp_md *ctx) {
 
     const u8 *ip = data + ETH_HEADER;
     u16 type = *(u16 *)(data + 12);
-    u32 protocol, client[4], ports_at, unbroken = 1;
-    int words;
+    const u32 *word = (const u32 *)ip;
     if (type == __builtin_bswap16(ETH_P_IP)) {
-        const u32 *word = (const u32 *)ip;
         if (!set->has4 || ip[0] != 0x45 || ip[9] == IPPROTO_ICMP)
             return XDP_PASS;
         if (!is_whole(ip, end, 20, __builtin_bswap16(*(u16 *)(ip + 2))))
             return XDP_PASS;
         if (set->many4 ? !is_shared(word + 4, 1) : word[4] != set->vip4)
             return XDP_PASS;
-        protocol = ip[9];
-        client[0] = word[3];
-        // More fragments, or an offset.
-        unbroken = !(*(u16 *)(ip + 6) & __builtin_bswap16(0x3fff));
-        ports_at = *(u32 *)(ip + 20);
-        words = 1;
-    } else if (type == __builtin_bswap16(ETH_P_IPV6)) {
+        // Neither more fragments, nor an offset.
+        int unbroken = !(*(u16 *)(ip + 6) & __builtin_bswap16(0x3fff));
+        return by_service(set, word + 3, 1, ip[9], unbroken, word[5]);
+    }
+    if (type == __builtin_bswap16(ETH_P_IPV6)) {
         if (!set->has6 || data + ETH_HEADER + 44 > end)
             return XDP_PASS;
-        const u32 *word = (const u32 *)ip;
-        protocol = ip[6];
+        u32 protocol = ip[6];
         // Extension headers, ICMPv6 and all that is rare are left to the rules.
         if (protocol != IPPROTO_TCP && protocol != IPPROTO_UDP)
             return XDP_PASS;
@@ -222,27 +228,9 @@ INLINE int reject(struct xdp_md *ctx) {
                        : word[6] != set->vip6[0] || word[7] != set->vip6[1] || word[8] != set->vip6[2] ||
                              word[9] != set->vip6[3])
             return XDP_PASS;
-        for (int i = 0; i < 4; i++)
-            client[i] = word[2 + i];
-        ports_at = *(u32 *)(ip + 40);
-        words = 4;
-    } else {
-        return XDP_PASS;
+        return by_service(set, word + 2, 4, protocol, 1, word[10]);
     }
-
-    // An agent that has ended renews nothing: the rules alone decide then.
-    if (coarse_ns() >= set->until_ns)
-        return XDP_PASS;
-
-    u32 service = 0, has_port = 0;
-    if (set->by_port && unbroken && (protocol == IPPROTO_TCP || protocol == IPPROTO_UDP)) {
-        has_port = 1;
-        service = service_of(protocol, __builtin_bswap16(ports_at >> 16));
-        if (service == UNKNOWN)
-            return XDP_PASS;
-    }
-    return words == 1 ? judge(set, service, client, 1, ports_at & 0xffff, has_port)
-                      : judge(set, service, client, 4, ports_at & 0xffff, has_port);
+    return XDP_PASS;
 }
 
 // For drivers that split large frames into several buffers; kernels before 5.18 do not know it.

@@ -3,10 +3,10 @@
 //! `BPF_PROG_RUN` with `BPF_F_TEST_XDP_LIVE_FRAMES` builds real frames, runs an XDP program on each and
 //! does what the program says: `XDP_PASS` hands the frame to the stack as if the device had received it.
 //! No driver is involved, so the time is that of the stack and the rules alone.
-//! There is no BPF library here: three commands of one system call are all that is needed.
+//! There is no BPF library here: a few commands of one system call are all that is needed.
 
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 use anyhow::{Context, Result, ensure};
 use nix::unistd::geteuid;
@@ -15,9 +15,12 @@ const BPF_MAP_CREATE: libc::c_long = 0;
 const BPF_MAP_UPDATE_ELEM: libc::c_long = 2;
 const BPF_PROG_LOAD: libc::c_long = 5;
 const BPF_PROG_TEST_RUN: libc::c_long = 10;
+const BPF_LINK_CREATE: libc::c_long = 28;
 
 const BPF_MAP_TYPE_ARRAY: u32 = 2;
 const BPF_PROG_TYPE_XDP: u32 = 6;
+const BPF_XDP: u32 = 37;
+const XDP_FLAGS_DRV_MODE: u32 = 1 << 2;
 const BPF_F_TEST_XDP_LIVE_FRAMES: u32 = 1 << 1;
 const BPF_PSEUDO_MAP_FD: u8 = 1;
 
@@ -210,32 +213,57 @@ impl Program {
     /// # Errors
     /// If the kernel refuses: no such device here, a kernel older than 5.18, a frame below 14 bytes.
     pub fn run(&self, frame: &[u8], ifindex: u32, repeat: u32, batch: u32) -> Result<()> {
-        let mut md = XdpMd { data_end: frame.len() as u32, ingress_ifindex: ifindex, ..XdpMd::default() };
-        let mut attr = RunAttr {
-            prog_fd: self.fd.as_raw_fd() as u32,
-            data_size_in: frame.len() as u32,
-            data_in: frame.as_ptr() as u64,
-            repeat,
-            ctx_size_in: size_of::<XdpMd>() as u32,
-            ctx_in: std::ptr::from_mut(&mut md) as u64,
-            flags: BPF_F_TEST_XDP_LIVE_FRAMES,
-            batch_size: batch,
-            ..RunAttr::default()
-        };
-        let done = bpf(BPF_PROG_TEST_RUN, &mut attr);
-        if done.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::EPERM)) && geteuid().is_root()
-        {
-            return Err(Refused.into());
-        }
-        done.with_context(|| {
-            format!(
-                "BPF_PROG_RUN with live frames ({repeat} frames of {} bytes into device {ifindex}); it needs \
-                 root and kernel 5.18",
-                frame.len()
-            )
-        })?;
-        Ok(())
+        run(self.fd.as_fd(), frame, ifindex, repeat, batch)
     }
+}
+
+/// As [`Program::run`], for any XDP program.
+///
+/// # Errors
+/// As there.
+pub fn run(program: BorrowedFd<'_>, frame: &[u8], ifindex: u32, repeat: u32, batch: u32) -> Result<()> {
+    let mut md = XdpMd { data_end: frame.len() as u32, ingress_ifindex: ifindex, ..XdpMd::default() };
+    let mut attr = RunAttr {
+        prog_fd: program.as_raw_fd() as u32,
+        data_size_in: frame.len() as u32,
+        data_in: frame.as_ptr() as u64,
+        repeat,
+        ctx_size_in: size_of::<XdpMd>() as u32,
+        ctx_in: std::ptr::from_mut(&mut md) as u64,
+        flags: BPF_F_TEST_XDP_LIVE_FRAMES,
+        batch_size: batch,
+        ..RunAttr::default()
+    };
+    let done = bpf(BPF_PROG_TEST_RUN, &mut attr);
+    if done.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::EPERM)) && geteuid().is_root() {
+        return Err(Refused.into());
+    }
+    done.with_context(|| {
+        format!(
+            "BPF_PROG_RUN with live frames ({repeat} frames of {} bytes into device {ifindex}); it needs \
+                 root and kernel 5.18",
+            frame.len()
+        )
+    })?;
+    Ok(())
+}
+
+/// Loads a program that does nothing but drop.
+///
+/// # Errors
+/// If the kernel refuses it.
+pub fn only_drops() -> Result<OwnedFd> {
+    load(&[insn(0xb7, 0, 0, 0, Action::Drop as i32), insn(0x95, 0, 0, 0, 0)])
+}
+
+/// Attaches a program to the driver of a device, until the returned link is closed.
+///
+/// # Errors
+/// If the driver refuses it.
+pub fn attach(program: BorrowedFd<'_>, ifindex: u32) -> Result<OwnedFd> {
+    // `union bpf_attr` as `BPF_LINK_CREATE` reads it.
+    let mut attr = [program.as_raw_fd() as u32, ifindex, BPF_XDP, XDP_FLAGS_DRV_MODE];
+    bpf(BPF_LINK_CREATE, &mut attr).map(owned).context("attaching an XDP program")
 }
 
 fn load(code: &[Insn]) -> Result<OwnedFd> {

@@ -189,8 +189,13 @@ fn told(product: &Product, vip: IpAddr) -> Result<Share> {
 
 /// Rules that `onemac plan` cannot print: some services, under a lease.
 fn of_services(services: Vec<Service>) -> String {
+    ruleset(&wanted(services)).to_nft()
+}
+
+/// The state of a host with these services, under a lease.
+pub fn wanted(services: Vec<Service>) -> Wanted {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let wanted = Wanted {
+    Wanted {
         table: onemac_rules::TABLE,
         device: DEVICE.into(),
         device_mac: DEVICE_MAC.into(),
@@ -207,9 +212,10 @@ fn of_services(services: Vec<Service>) -> String {
         serves_directors: false,
         test_clients: Default::default(),
         elsewhere: Default::default(),
+        just_moved: false,
         inside: Default::default(),
         gossip: None,
-        probes: Some(Probes { port: 7946, hosts: Default::default() }),
+        probes: Some(Probes { port: 7946, ..Probes::default() }),
         // Each turn begins with a fresh lease.
         lease: Some(Lease {
             timeout: LEASE,
@@ -218,11 +224,11 @@ fn of_services(services: Vec<Service>) -> String {
         connections: 0,
         longest_lease: LEASE,
         token: Default::default(),
-    };
-    ruleset(&wanted).to_nft()
+    }
 }
 
-const SLICES: u32 = 1024;
+/// Slices of the rules that are made here.
+pub const SLICES: u32 = 1024;
 
 const LEASE: Duration = Duration::from_secs(3600);
 

@@ -12,6 +12,7 @@ mod lab;
 mod measure;
 mod product;
 mod report;
+mod xdp;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -60,6 +61,9 @@ struct Args {
     /// Measure packets that are accepted: the cost of connection tracking. No promises.
     #[arg(long)]
     accepted: bool,
+    /// Measure onemac's XDP program beside one that only drops.
+    #[arg(long, conflicts_with_all = ["accepted", "tries"])]
+    xdp: bool,
     /// Also measure this nft file (device "service"; it must let some of 10.0.0.0/8 pass and drop others, or with
     /// --accepted all).
     #[arg(long = "try", value_name = "FILE")]
@@ -91,31 +95,27 @@ fn run(args: &Args) -> Result<bool> {
     let _line = progress::show();
     let (rounds, frames) = if args.quick { (2, 20_000) } else { (args.rounds, args.frames) };
     let effort = Effort { rounds, frames, batch: args.batch, transport: args.transport };
-    if args.accepted {
-        let lab = Lab::enter()?;
-        lab::pin(args.core)?;
-        let figures = measure::accepted(&lab, &contender::accepting(&args.tries)?, effort)?;
-        let outcome = report::Outcome { figures, promises: Vec::new(), effort, judged: false };
-        if args.json {
-            say!("{}", outcome.json()?);
-        } else {
-            say!("{}", outcome.table().trim_end());
-        }
-        return Ok(true);
-    }
     // The product prints its rules before there is a namespace: it needs none for this.
-    let ours = contender::ours()?;
+    let ours = if args.accepted || args.xdp { Vec::new() } else { contender::ours()? };
     let lab = Lab::enter()?;
     lab::pin(args.core)?;
-    let mut contenders = contender::rivals(&args.iptables, args.emulate_xt_cluster)?;
-    contenders.extend(ours);
-    contenders.extend(contender::ours_by_port());
-    for file in &args.tries {
-        contenders.push(Contender::from_file(file)?);
-    }
-    let figures = measure::all(&lab, &contenders, effort)?;
-    let promises = report::promises(&figures)?;
-    let outcome = report::Outcome { figures, promises, effort, judged: !args.quick };
+    let (figures, promises) = if args.xdp {
+        xdp::measure(&lab, effort)?
+    } else if args.accepted {
+        (measure::accepted(&lab, &contender::accepting(&args.tries)?, effort)?, Vec::new())
+    } else {
+        let mut contenders = contender::rivals(&args.iptables, args.emulate_xt_cluster)?;
+        contenders.extend(ours);
+        contenders.extend(contender::ours_by_port());
+        for file in &args.tries {
+            contenders.push(Contender::from_file(file)?);
+        }
+        let figures = measure::all(&lab, &contenders, effort)?;
+        let promises = report::promises(&figures)?;
+        (figures, promises)
+    };
+    let judged = !args.quick && !promises.is_empty();
+    let outcome = report::Outcome { figures, promises, effort, judged };
     if args.json {
         say!("{}", outcome.json()?);
     } else {

@@ -61,26 +61,31 @@ pub fn all(lab: &Lab, contenders: &[Contender], effort: Effort) -> Result<Vec<Fi
 }
 
 fn rounds(lab: &Lab, turns: &[Turn<'_>], effort: Effort) -> Result<Vec<Figure>> {
-    let mut figures: Vec<Figure> = turns
-        .iter()
-        .map(|turn| Figure {
-            name: turn.contender.name.clone(),
-            what: turn.contender.what.clone(),
-            accepted_clients: turn.accepted_clients,
-            ns: Vec::new(),
-        })
-        .collect();
+    let times = in_turns(turns.len(), effort, |turn| time(lab, &turns[turn], effort))?;
+    let figure = |(turn, ns): (&Turn<'_>, _)| Figure {
+        name: turn.contender.name.clone(),
+        what: turn.contender.what.clone(),
+        accepted_clients: turn.accepted_clients,
+        ns,
+    };
+    Ok(turns.iter().zip(times).map(figure).collect())
+}
+
+/// Times each of so many contenders, round after round; returns the times of each.
+///
+/// # Errors
+/// Those of `time`.
+pub fn in_turns(count: usize, effort: Effort, time: impl Fn(usize) -> Result<f64>) -> Result<Vec<Vec<f64>>> {
+    let mut times = vec![Vec::new(); count];
     progress::tell("measuring");
     for round in 0..effort.rounds {
         progress::part("round", round + 1, effort.rounds);
-        for index in 0..turns.len() {
-            // Each round begins with another contender, so that none always comes after the same neighbour.
-            let index = (index + round) % turns.len();
-            let ns = time(lab, &turns[index], effort)?;
-            figures[index].ns.push(ns);
+        // Each round begins with another contender, so that none always comes after the same neighbour.
+        for turn in (0..count).map(|turn| (turn + round) % count) {
+            times[turn].push(time(turn)?);
         }
     }
-    Ok(figures)
+    Ok(times)
 }
 
 /// As [`all`], for packets that are accepted: checks that those of every client arrive, and measures them.
@@ -140,7 +145,7 @@ fn time(lab: &Lab, turn: &Turn, effort: Effort) -> Result<f64> {
 
 /// CPU time of this thread. The kernel handles the frames within the thread's own system call, so this is all of it, and other
 /// processes on the core do not count; nor does the wait for a grace period with which the kernel begins and ends each run.
-fn cpu_ns() -> Result<i64> {
+pub fn cpu_ns() -> Result<i64> {
     let now = clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).context("reading the thread's CPU time")?;
     Ok(now.tv_sec() * 1_000_000_000 + now.tv_nsec())
 }

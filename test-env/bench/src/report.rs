@@ -79,7 +79,7 @@ fn find<'a>(figures: &'a [Figure], name: &str) -> Result<&'a Figure> {
 
 /// Cost of `one` as a multiple of `other`: the median of the rounds' ratios, so that a machine that is slower for a while slows
 /// both sides of each.
-fn ratio(one: &Figure, other: &Figure) -> f64 {
+pub fn ratio(one: &Figure, other: &Figure) -> f64 {
     quantile(&one.ns.iter().zip(&other.ns).map(|(one, other)| one / other).collect::<Vec<_>>(), 0.5)
 }
 
@@ -101,13 +101,9 @@ impl Outcome {
     pub fn table(&self) -> String {
         let bare = self.figures.iter().find(|figure| figure.name == BARE);
         // Without the bare drop, the first contender is the one that the others are compared with.
-        let (of, compared) = match bare {
-            Some(_) => ("rejected", "x bare"),
-            None => ("accepted", "x first"),
-        };
+        let compared = if bare.is_some() { "x bare" } else { "x first" };
         let bare = bare.or(self.figures.first());
-        let title = format!("ns per {of} packet");
-        let mut text = format!("{title:<30} {:>8} {:>15} {compared:>8}\n", "median", "10-90 %");
+        let mut text = format!("{:<30} {:>8} {:>15} {compared:>8}\n", "ns per packet", "median", "10-90 %");
         for figure in &self.figures {
             text += &format!(
                 "{:<30} {:>8.0} {:>7.0}-{:<7.0} {:>8}\n",

@@ -1,0 +1,124 @@
+//! onemac's XDP program beside one that only drops.
+//!
+//! A tap device runs a program in its driver for each frame that is written to it, but each frame costs a system call too.
+//! Where the kernel allows live frames, these are measured as well, without a promise: they meet no driver at all.
+
+use std::fs::File;
+use std::io::Write;
+use std::net::IpAddr;
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::OpenOptionsExt;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use onemac_rules::{Affinity, Service, Wanted};
+use onemac_xdp::Reject;
+
+use crate::bpf::{self, Refused};
+use crate::contender::{self, CLIENTS, SLICES, client};
+use crate::frame::frame;
+use crate::lab::{self, CLUSTER_MAC, Lab, VIP4, VIP6};
+use crate::measure::{Effort, Figure, cpu_ns, in_turns};
+use crate::report::{Promise, ratio};
+
+/// Limit on the cost, as a multiple of the program that only drops.
+const MOST_OF_BARE: f64 = 1.6;
+const TAP: &str = "tap0";
+
+/// Way in which frames come to a program.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Way {
+    Tap,
+    /// `BPF_PROG_RUN`, with the frame of one client.
+    Live,
+}
+
+/// Measures both programs in turn, by each way that the kernel allows.
+///
+/// # Errors
+/// If a program is refused, or onemac's lets a frame pass.
+pub fn measure(lab: &Lab, effort: Effort) -> Result<(Vec<Figure>, Vec<Promise>)> {
+    let wanted = contender::wanted(vec![Service::everything("default", true).owning((0..SLICES).step_by(4))]);
+    let (mut maps, ours) = Reject::load()?;
+    maps.follow(&wanted)?;
+    maps.renew(Duration::from_secs(24 * 3600))?;
+    let bare = bpf::only_drops()?;
+    let tap = Tap::open()?;
+    let [v4, v6] = [VIP4.into(), VIP6.into()].map(|vip| rejected(&wanted, vip, effort));
+    let programs = [
+        ("XDP drop", bare.as_fd(), &v4),
+        ("onemac", ours.fd.as_fd(), &v4),
+        ("onemac, IPv6", ours.fd.as_fd(), &v6),
+    ];
+
+    let ways = match bpf::run(bare.as_fd(), &v4[0], lab.ifindex, 1, effort.batch) {
+        Ok(()) => &[Way::Tap, Way::Live][..],
+        Err(error) if error.is::<Refused>() => {
+            eprintln!("reject: this kernel refuses live frames, so only the tap device is measured");
+            &[Way::Tap]
+        }
+        Err(error) => return Err(error),
+    };
+    let turns: Vec<_> = ways.iter().flat_map(|way| programs.map(|program| (*way, program))).collect();
+    let times = in_turns(turns.len(), effort, |turn| {
+        let (way, (name, program, frames)) = turns[turn];
+        let _link = (way == Way::Tap).then(|| bpf::attach(program, tap.index)).transpose()?;
+        let (dropped, before) = (ours.dropped()?, cpu_ns()?);
+        match way {
+            Way::Tap => tap.write(frames, effort.frames)?,
+            Way::Live => bpf::run(program, &frames[0], lab.ifindex, effort.frames, effort.batch)?,
+        }
+        let spent = cpu_ns()? - before;
+        let dropped = ours.dropped()? - dropped;
+        let all = if program.as_raw_fd() == bare.as_raw_fd() { 0 } else { effort.frames.into() };
+        ensure!(dropped == all, "\"{name}\": onemac's program has dropped {dropped} frames, not {all}");
+        Ok(spent as f64 / f64::from(effort.frames))
+    })?;
+    let figure = |((way, (name, ..)), ns): ((Way, (&str, _, _)), _)| {
+        let what = format!("XDP in the driver; frames by the way {way:?}");
+        Figure { name: format!("{way:?}: {name}").to_lowercase(), what, accepted_clients: 0, ns }
+    };
+    let figures: Vec<Figure> = turns.into_iter().zip(times).map(figure).collect();
+    let promise = |ours: &Figure| Promise {
+        says: format!("{} / {}", ours.name, figures[0].name),
+        at_most: MOST_OF_BARE,
+        measured: ratio(ours, &figures[0]),
+    };
+    let promises = figures[1..programs.len()].iter().map(promise).collect();
+    Ok((figures, promises))
+}
+
+/// Frames of clients of other hosts.
+fn rejected(wanted: &Wanted, vip: IpAddr, effort: Effort) -> Vec<Vec<u8>> {
+    let slice = |client| Affinity::Client.slice_of(client, None, wanted.slices, wanted.seed);
+    let clients = (0..).map(|number| client(vip, number)).filter(|it| wanted.services[0].rejects(slice(*it)));
+    clients.take(CLIENTS).map(|client| frame(CLUSTER_MAC, client, vip, effort.transport)).collect()
+}
+
+/// A tap device in the caller's network namespace, which goes with this.
+struct Tap {
+    file: File,
+    index: u32,
+}
+
+impl Tap {
+    fn open() -> Result<Tap> {
+        // The driver runs the program itself only for a writer that does not wait.
+        let file = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun");
+        let file = file.context("opening /dev/net/tun")?;
+        // `struct ifreq`: the name in 16 bytes, then the flags.
+        let mut request = [0; 40];
+        request[..TAP.len()].copy_from_slice(TAP.as_bytes());
+        request[16..18].copy_from_slice(&((libc::IFF_TAP | libc::IFF_NO_PI) as u16).to_ne_bytes());
+        // SAFETY: the file is open, and the request is as long as the kernel reads and writes it.
+        let made = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr()) };
+        nix::errno::Errno::result(made).context("making a tap device")?;
+        lab::run("ip", &["link", "set", TAP, "addrgenmode", "none", "up"])?;
+        Ok(Tap { file, index: nix::net::if_::if_nametoindex(TAP)? })
+    }
+
+    fn write(&self, frames: &[Vec<u8>], count: u32) -> Result<()> {
+        let mut all = frames.iter().cycle().take(count as usize);
+        all.try_for_each(|frame| (&self.file).write_all(frame)).context("writing to the tap device")
+    }
+}
