@@ -157,9 +157,10 @@ pub fn wanted(definition: &Definition, host: &Host, secrets: &Secrets) -> Wanted
         serves_directors: forwards::among_servers(definition),
         test_clients: as_client::clients(definition),
         elsewhere: Default::default(),
+        just_moved: false,
         inside: Default::default(),
         gossip: Some(host.gossip),
-        probes: Some(Probes { port: probe_port(definition), hosts: Default::default() }),
+        probes: Some(Probes { port: probe_port(definition), ..Probes::default() }),
         lease: None,
         longest_lease: definition.timing.lease,
         // Replaced by a random token at the installation.

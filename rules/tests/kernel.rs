@@ -133,10 +133,14 @@ fn any_wanted() -> impl Strategy<Value = Wanted> {
             )| Wanted {
                 table: onemac_rules::TABLE,
                 inside,
+                just_moved: seed % 3 == 0,
                 serves_directors: which & 32 == 0,
                 test_clients: elsewhere.iter().take(2).map(|(client, _)| *client).collect(),
-                probes: (which & 8 == 0)
-                    .then(|| Probes { port: seed as u16, hosts: [MacAddr(cluster_mac)].into() }),
+                probes: (which & 8 == 0).then(|| Probes {
+                    port: seed as u16,
+                    hosts: [MacAddr(cluster_mac)].into(),
+                    traced: seed % 2 == 0,
+                }),
                 gossip: elsewhere.first().map(|&end| SocketAddr::from(end)),
                 device: device.into(),
                 device_mac: device_mac.into(),
@@ -399,6 +403,56 @@ impl<F: Fn()> Drop for OnDrop<F> {
     fn drop(&mut self) {
         self.0();
     }
+}
+
+/// Every packet of the host pays for each chain on a hook.
+#[test]
+fn chains_come_and_go_with_the_need_for_them() {
+    in_namespace(|| {
+        let mut netfilter = Netfilter::open().unwrap();
+        let mut from = Wanted { services: vec![all(SliceState::Own, true)], lease: None, ..both() };
+        netfilter.install(&ruleset(&from)).unwrap();
+        let mut becomes = |state, just_moved, traced| {
+            let probes = from.probes.clone().map(|probes| Probes { traced, ..probes });
+            let to = Wanted { services: vec![all(state, true)], just_moved, probes, ..from.clone() };
+            let before = netfilter.generation().unwrap();
+            netfilter.change(&std::mem::replace(&mut from, to), &from).unwrap();
+            assert!(netfilter.generation().unwrap() - before <= 1, "{state:?}: one transaction");
+            assert_eq!(netfilter.verify(&ruleset(&from)).unwrap(), [], "{state:?}");
+            let listed = listing();
+            ["connections", "probes"].map(|chain| listed.contains(&format!("chain {chain} {{")))
+        };
+        for state in EACH {
+            let moves = !matches!(state, SliceState::Own | SliceState::Foreign);
+            assert_eq!(becomes(state, false, false), [moves, false], "{state:?}");
+            assert_eq!(becomes(SliceState::Own, false, false), [false, false], "after {state:?}");
+        }
+        assert_eq!(becomes(SliceState::Foreign, true, true), [true, true]);
+        assert_eq!(becomes(SliceState::Foreign, false, false), [false, false]);
+    });
+}
+
+#[test]
+fn only_large_rules_on_a_kernel_without_ours_come_in_portions() {
+    in_namespace(|| {
+        let mut netfilter = Netfilter::open().unwrap();
+        let mut transactions = |slices, more: u16| {
+            let service = |n| Service {
+                ports: Some(vec![(Protocol::Tcp, 1000 + n)]),
+                ..Service::everything(&format!("s{n}"), true).owning(0..16)
+            };
+            let services = (0..more).map(service).chain(services()).collect();
+            let rules = ruleset(&Wanted { slices, services, forwards: forwards(), lease: None, ..both() });
+            let before = netfilter.generation().unwrap();
+            netfilter.install_in_portions(&rules).unwrap();
+            assert_eq!(netfilter.verify(&rules).unwrap(), []);
+            netfilter.generation().unwrap() - before
+        };
+        assert_eq!(transactions(1024, 0), 1);
+        assert_eq!(transactions(4096, 3), 1, "packets must not find the maps empty");
+        run("nft", &["flush", "ruleset"]);
+        assert!(transactions(4096, 3) > 2);
+    });
 }
 
 /// A change of which one part cannot be done is not done at all, and says which part.

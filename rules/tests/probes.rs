@@ -30,7 +30,8 @@ fn probes_of_other_hosts_pass_whatever_their_slice() {
         for affinity in [Affinity::Client, Affinity::ClientPort] {
             for (from, fate) in [(PROBE_MAC, In), (SENTINEL_MAC, Dropped)] {
                 host.wanted.services[0].affinity = affinity;
-                host.wanted.probes = Some(Probes { port: PORT, hosts: [MacAddr(from)].into() });
+                host.wanted.probes =
+                    Some(Probes { port: PORT, hosts: [MacAddr(from)].into(), traced: false });
                 host.netfilter.install(&ruleset(&host.wanted)).unwrap();
                 for frame in probes(PORT) {
                     assert_eq!(host.fate(&frame), fate, "{affinity:?}, from {from:02x?}: {frame:02x?}");
@@ -50,7 +51,7 @@ fn whose_probes_pass_changes_without_new_rules() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Foreign, true);
         let probes_of = |from: &[[u8; 6]]| {
-            Some(Probes { port: PORT, hosts: from.iter().copied().map(MacAddr).collect() })
+            Some(Probes { port: PORT, hosts: from.iter().copied().map(MacAddr).collect(), traced: false })
         };
         host.wanted.probes = probes_of(&[SENTINEL_MAC]);
         host.netfilter.install(&ruleset(&host.wanted)).unwrap();
@@ -90,7 +91,8 @@ fn probes_stay_where_every_port_is_forwarded() {
                 slots6: vec![1],
                 persistence: None,
             }];
-            host.wanted.probes = Some(Probes { port: PORT, hosts: [MacAddr(PROBE_MAC)].into() });
+            host.wanted.probes =
+                Some(Probes { port: PORT, hosts: [MacAddr(PROBE_MAC)].into(), traced: true });
             host.netfilter.install(&ruleset(&host.wanted)).unwrap();
             // The frames have no real checksums, and conntrack would leave them alone for that.
             std::fs::write("/proc/sys/net/netfilter/nf_conntrack_checksum", "0").unwrap();

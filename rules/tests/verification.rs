@@ -15,7 +15,7 @@ use onemac_rules::{
 #[test]
 fn verification_sees_each_kind_of_tampering() {
     in_namespace(|| {
-        let rules = ruleset(&both());
+        let rules = ruleset(&onemac_rules::Wanted { just_moved: true, ..both() });
         let mut netfilter = Netfilter::open().unwrap();
         let table = "table netdev onemac";
         let rule_3 = rules.tables[0].chain("ingress").unwrap().rules[2].to_nft();

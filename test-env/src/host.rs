@@ -545,6 +545,14 @@ impl Host {
         self.dir.join("agent.log")
     }
 
+    /// Whether the agent's table of the family `inet` has this chain.
+    ///
+    /// # Errors
+    /// When there is no such table.
+    pub fn has_chain(&self, chain: &str) -> Result<bool> {
+        Ok(self.netns().run("nft", &["-t", "list table inet onemac"])?.contains(&format!("chain {chain} {{")))
+    }
+
     /// Lets the programs run on after this value is gone.
     pub(crate) fn release(self) {
         std::mem::forget(self);

@@ -157,7 +157,9 @@ fn hosts_that_clients_do_not_reach_give_their_shares_up_until_they_do() -> Resul
         Ok(true)
     })?;
     ensure!(blind(&two.status()?).is_empty() && owned_slices(&one.status()?)? > 150, "h1 gave its share up");
+    ensure!(one.has_chain("probes")?, "h1 does not trace probes");
     one.netns().run("nft", &["delete table inet strict"])?;
+    lab.wait_until("h1 traces probes no more", PATIENCE, || Ok(!one.has_chain("probes")?))?;
     lab.wait_settled()?;
     lab.wait_served("now", &["h1", "h2", "h3", "h4", "h5"])?;
 

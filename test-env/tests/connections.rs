@@ -3,12 +3,14 @@
 //!
 //! The numbers are smaller than in `test-env/bench/connections`, one run of which proves more.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use onemac_test_env::dns::Counts;
 use onemac_test_env::moves::{Kind, Move, Script};
-use onemac_test_env::tcp::Load;
 use onemac_test_env::tcp::trial::{self, Death, Traffic};
-use onemac_test_env::{Plan, addr};
+use onemac_test_env::tcp::{Crowd, Load};
+use onemac_test_env::{Lab, Plan, addr};
 use parking_lot::Mutex;
 
 /// One cluster at a time: beside others, missing processor time would look like lost packets.
@@ -69,6 +71,33 @@ fn so_are_those_whose_slices_others_have_connections_of() -> Result<()> {
     eprintln!("{death}");
     ensure!(death.entangled > 50, "{death}");
     death.ensure_told(nearly_all(&death))
+}
+
+/// Every packet of a host pays for each chain on a hook.
+#[test]
+fn the_chain_behind_conntrack_exists_only_while_connections_of_moved_slices_live() -> Result<()> {
+    let _alone = ALONE.lock();
+    let lab = Lab::start(&patient(2))?;
+    let chains_exist = |what: &str, wanted: bool| {
+        lab.wait_until(what, Duration::from_secs(60), || {
+            let have: Result<Vec<bool>> =
+                lab.hosts().iter().map(|host| host.has_chain("connections")).collect();
+            Ok(have? == [wanted; 2])
+        })
+    };
+    lab.start_echoes()?;
+    chains_exist("no chain at rest", false)?;
+    // Conntrack must get to know these connections without that chain.
+    let crowd = Crowd::open_with(lab.clients(), Load::of(40))?;
+    let answered = |each| crowd.connections().iter().all(|one| one.answered >= each);
+    lab.wait_until("all have answers", Duration::from_secs(60), || Ok(answered(1)))?;
+    ensure!(lab.host(1).onemac(&["drain"])?.code == 0);
+    lab.wait_settled()?;
+    chains_exist("the chain on both hosts", true)?;
+    let so_far = crowd.connections().iter().map(|one| one.answered).max().unwrap_or(0);
+    lab.wait_until("all have more answers", Duration::from_secs(60), || Ok(answered(so_far + 1)))?;
+    crowd.close()?.ensure_unbroken("drained")?;
+    chains_exist("no chain after the last connection", false).map(drop)
 }
 
 #[test]

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use onemac_core::node::Sources;
 use onemac_core::time::Time;
@@ -55,6 +56,15 @@ pub struct RulesState {
     pub repairs: u64,
 }
 
+/// How far delivery probes have come.
+#[derive(Clone, Copy, Debug)]
+pub struct Traces {
+    /// Of IPv4 and IPv6.
+    pub probed: [Probed; 2],
+    /// Time for which probes have been traced to the input rules.
+    pub traced_for: Duration,
+}
+
 /// Outcome of a change: whether the kernel has carried it out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Committed {
@@ -88,8 +98,8 @@ enum Request {
     Forward(Vec<Forward>),
     /// Let delivery probes from these MAC addresses pass too.
     ProbesOf(BTreeSet<MacAddr>),
-    /// Read the counters of delivery probes; none if that fails.
-    Probed { done: oneshot::Sender<Option<[Probed; 2]>> },
+    /// Read the counters of delivery probes; none if that fails. With `trace`, those of the input rules count from now on.
+    Probed { trace: bool, done: oneshot::Sender<Option<Traces>> },
     /// Answer when all earlier requests are done.
     Finish { done: oneshot::Sender<()> },
     /// The lease was renewed, as [`Keeper::tell_once`] asked to be told.
@@ -175,10 +185,11 @@ impl Netfilter {
         let _ = self.requests.send(Request::ProbesOf(hosts));
     }
 
-    /// Requests the counters of recent delivery probes, for IPv4 and IPv6; the answer comes from the thread.
-    pub fn probed(&self) -> oneshot::Receiver<Option<[Probed; 2]>> {
+    /// Requests the counters of recent delivery probes; the answer comes from the thread. Probes are traced to the input rules for
+    /// as long as such requests come with `trace`.
+    pub fn probed(&self, trace: bool) -> oneshot::Receiver<Option<Traces>> {
         let (done, answer) = oneshot::channel();
-        let _ = self.requests.send(Request::Probed { done });
+        let _ = self.requests.send(Request::Probed { trace, done });
         answer
     }
 

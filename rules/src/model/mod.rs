@@ -341,6 +341,13 @@ impl Edit {
     }
 }
 
+/// A chain that comes or goes while the rest of its table stays. No rule may lead to it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ChainEdit {
+    Add(Chain),
+    Remove(String),
+}
+
 impl Family {
     /// Its name in nft syntax.
     pub fn name(self) -> &'static str {

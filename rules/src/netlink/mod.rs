@@ -90,6 +90,11 @@ impl Netfilter {
     /// anew in that transaction. Running leases start over.
     pub fn install(&mut self, ruleset: &Ruleset) -> Result<(), Error> {
         self.replace(ruleset)?;
+        self.confirm(ruleset)
+    }
+
+    /// Reads a ruleset back that was just installed; any difference is an error.
+    pub(crate) fn confirm(&mut self, ruleset: &Ruleset) -> Result<(), Error> {
         match self.verify(ruleset) {
             Ok(differences) if differences.is_empty() => Ok(()),
             Ok(differences) => Err(Error::NotAsInstalled { differences }),
@@ -175,11 +180,19 @@ impl Netfilter {
         Err(Error::Unsteady { attempts: READ_ATTEMPTS })
     }
 
-    /// Takes elements out of sets of tables and puts others in, all in one transaction, which fails if one of those
-    /// that are to go is not there.
-    pub(crate) fn edit(&mut self, what: &str, tables: &[(Home<'_>, &[Edit])]) -> Result<(), Error> {
+    /// Takes elements out of sets of tables and puts others in, and adds or removes chains, all in one transaction, which
+    /// fails if one of those that are to go is not there.
+    pub(crate) fn edit(
+        &mut self,
+        what: &str,
+        tables: &[(Home<'_>, &[Edit])],
+        chains: &[(Home<'_>, ChainEdit)],
+    ) -> Result<(), Error> {
         let mut edits = tables.iter().flat_map(|(table, edits)| edits.iter().map(|edit| (*table, edit)));
-        self.commit(what, |transaction| edits.try_for_each(|(table, edit)| transaction.edit(table, edit)))
+        self.commit(what, |transaction| {
+            chains.iter().try_for_each(|(table, edit)| transaction.edit_chain(*table, edit))?;
+            edits.try_for_each(|(table, edit)| transaction.edit(table, edit))
+        })
     }
 
     /// Puts elements in the kernel's form into maps of a table, all in one transaction.

@@ -153,6 +153,20 @@ impl Transaction {
         self.message(Object::Rules, what, libc::NFT_MSG_DELRULE, home, 0, object::rules_of(home, Some(chain)))
     }
 
+    /// Adds or removes a chain, with its rules.
+    pub(crate) fn edit_chain(&mut self, home: Home<'_>, edit: &ChainEdit) -> Result<(), Error> {
+        match edit {
+            ChainEdit::Add(chain) => {
+                self.chain(home, chain)?;
+                self.add_rules(home, &chain.name, &chain.rules)
+            }
+            ChainEdit::Remove(chain) => {
+                self.flush_chain(home, chain)?;
+                self.delete_chain(home, chain)
+            }
+        }
+    }
+
     /// Changes a set or map.
     pub(crate) fn edit(&mut self, home: Home<'_>, edit: &Edit) -> Result<(), Error> {
         if edit.flush {

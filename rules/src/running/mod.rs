@@ -5,6 +5,7 @@
 
 mod counted;
 mod kept;
+mod portions;
 mod probed;
 mod readback;
 mod renewal;
@@ -16,7 +17,7 @@ pub use self::probed::Probed;
 pub use self::readback::ReadBack;
 pub use self::renewal::Renewal;
 use crate::{
-    model::Family,
+    model::{ChainEdit, Family},
     netlink::{Error, Netfilter, read},
     wanted::{self, Wanted},
 };
@@ -27,8 +28,8 @@ const AT_ONCE: usize = 16_384;
 
 impl Netfilter {
     /// Changes the states of slices and the connections that live elsewhere, and renews the lease, all in one
-    /// transaction. Only differences between `from` and `to` are touched. A change of many thousand slices is
-    /// several transactions, each for whole services.
+    /// transaction, with the chains that exist only at times. Only differences between `from` and `to` are touched. A
+    /// change of many thousand slices is several transactions, each for whole services.
     ///
     /// `from` must be the kernel's state: a slice that has another verdict than `from` says is not noticed, but a slice
     /// or connection that is missing, or a table that is not there, fails the whole. Then the kernel is not as the
@@ -40,7 +41,7 @@ impl Netfilter {
     /// Each look-up sees the whole transaction or nothing of it, but a packet makes several. A packet that was on its
     /// way to the chain of [`SliceState::Heir`](crate::SliceState::Heir) may find a connection gone from
     /// [`Wanted::elsewhere`] that went with that state. To be free of that, leave the connections until a later change:
-    /// nothing else looks at them.
+    /// nothing else looks at them. [`Wanted::just_moved`] does the same for a packet on its way to conntrack.
     pub fn change(&mut self, from: &Wanted, to: &Wanted) -> Result<(), Error> {
         let edits = wanted::edits(from, to).map_err(|service| Error::OtherServices { service })?;
         // Connections that live elsewhere do not count: however many, they change together with their slices.
@@ -57,13 +58,16 @@ impl Netfilter {
         }
         transactions.push(open);
         let programs = wanted::own_programs::edits(from, to);
+        let chains = wanted::chain_edits(from, to);
+        let (netdev, inet) = (self.home(Family::Netdev), self.home(Family::Inet));
         let last = transactions.len() - 1;
         transactions.iter().enumerate().try_for_each(|(n, edits)| {
             let programs = if n == last { programs.as_slice() } else { &[] };
-            self.edit(
-                "change the slices",
-                &[(self.home(Family::Netdev), edits), (self.home(Family::Inet), programs)],
-            )
+            // A chain comes with the first slice that needs it, and goes with the last.
+            let is_due = |edit: &ChainEdit| n == if matches!(edit, ChainEdit::Add(_)) { 0 } else { last };
+            let due: Vec<_> =
+                chains.iter().filter(|edit| is_due(edit)).map(|edit| (inet, edit.clone())).collect();
+            self.edit("change the slices", &[(netdev, edits), (inet, programs)], &due)
         })
     }
 

@@ -13,7 +13,7 @@ use crate::{
 pub struct Probed {
     /// Arrival by the service device.
     pub device: Option<Duration>,
-    /// Arrival at the input rules of this host's firewall.
+    /// Arrival at the input rules of this host's firewall, while probes were [traced](crate::Probes::traced).
     pub input: Option<Duration>,
 }
 

@@ -66,7 +66,11 @@ impl Netfilter {
         {
             return Ok(Renewed::ByPackets);
         }
-        self.edit("renew the lease", &[(self.home(Family::Netdev), &[edit(to.lease, to.longest_lease)])])?;
+        self.edit(
+            "renew the lease",
+            &[(self.home(Family::Netdev), &[edit(to.lease, to.longest_lease)])],
+            &[],
+        )?;
         Ok(Renewed::ByCommit)
     }
 
@@ -90,7 +94,7 @@ impl Netfilter {
 
     /// Ends the lease: the kernel accepts nothing from now on.
     pub fn drop_lease(&mut self) -> Result<(), Error> {
-        self.edit("end the lease", &[(self.home(Family::Netdev), &[edit(None, Duration::ZERO)])])
+        self.edit("end the lease", &[(self.home(Family::Netdev), &[edit(None, Duration::ZERO)])], &[])
     }
 
     /// Time for which the kernel goes on accepting, by its own count; `None` if it does not accept.

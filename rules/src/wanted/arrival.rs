@@ -54,9 +54,8 @@ impl Plan<'_> {
             ),
         ];
         chains.extend(self.probes_in());
-        if self.tracked {
-            chains.extend(self.tracking());
-        }
+        chains.extend(self.connections());
+        chains.extend(self.tracked.then(|| self.known()));
         chains.extend(self.untracked_out());
         chains.extend(self.marking());
         chains.extend(self.answers_known());

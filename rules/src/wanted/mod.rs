@@ -144,6 +144,9 @@ pub struct Wanted {
     /// At most [`ELSEWHERE_MAX`] of each IP version: the kernel would refuse more, and with them the whole transaction.
     /// Those of an IP version without a shared address, and all where no service is tracked, are left out.
     pub elsewhere: BTreeSet<(IpAddr, u16)>,
+    /// Whether slices were on the move a moment ago. The chain behind conntrack exists only while some are; with this it
+    /// stays for packets that are still on their way to it.
+    pub just_moved: bool,
     /// Indexes of devices that lead only to this host's own, such as its containers: these may use the shared addresses
     /// in any slice.
     pub inside: BTreeSet<u32>,
@@ -158,6 +161,14 @@ pub struct Wanted {
     pub longest_lease: Duration,
     /// Secret that makes a frame of this host a renewal of its lease.
     pub token: Token,
+}
+
+impl Wanted {
+    /// Whether any slice is on the move whose connections are followed.
+    pub fn moves_connections(&self) -> bool {
+        let rests = |state: &SliceState| matches!(state, SliceState::Own | SliceState::Foreign);
+        self.services.iter().any(|service| service.tracked && !service.slices.values().all(rests))
+    }
 }
 
 /// Returns the rules for a wanted state.
@@ -195,6 +206,18 @@ pub(crate) fn edits(from: &Wanted, to: &Wanted) -> Result<Vec<Vec<Edit>>, String
     }
     edits.iter_mut().for_each(|edits| edits.retain(|edit| !edit.is_empty()));
     Ok(edits)
+}
+
+/// Changes between two wanted states of the chains of the inet table that exist only at times. Every packet of the host
+/// pays for each chain that exists.
+pub(crate) fn chain_edits(from: &Wanted, to: &Wanted) -> Vec<ChainEdit> {
+    let [from, to] = [from, to].map(Plan::new).map(|plan| [plan.probes_in(), plan.connections()]);
+    let edit = |chains| match chains {
+        (None, Some(new)) => Some(ChainEdit::Add(new)),
+        (Some(Chain { name, .. }), None) => Some(ChainEdit::Remove(name)),
+        _ => None,
+    };
+    from.into_iter().zip(to).filter_map(edit).collect()
 }
 
 /// [`Wanted`] with the addresses sorted out.
@@ -333,9 +356,10 @@ mod tests {
             serves_directors: false,
             test_clients: BTreeSet::new(),
             elsewhere: BTreeSet::new(),
+            just_moved: false,
             inside: BTreeSet::new(),
             gossip: None,
-            probes: Some(Probes { port: 7946, hosts: [MacAddr([2, 0, 0, 0, 0, 2])].into() }),
+            probes: Some(Probes { port: 7946, hosts: [MacAddr([2, 0, 0, 0, 0, 2])].into(), traced: true }),
             lease: None,
             longest_lease: Duration::from_millis(800),
             token: Token::default(),

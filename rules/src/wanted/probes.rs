@@ -4,7 +4,7 @@
 //! A probe has an IP option, which is padding. So it is not plain and meets the second look, behind the rule that drops
 //! other hosts' packets: no rejected packet of a client pays for probes.
 //!
-//! The kernel keeps the times at which probes came in by the service device, and to the input rules. If they do not
+//! The kernel keeps the times at which probes came in by the service device, and on demand to the input rules. If they do not
 //! reach the agent's socket, this tells where they were lost.
 
 use std::collections::BTreeSet;
@@ -39,6 +39,8 @@ pub struct Probes {
     pub port: u16,
     /// The other hosts' own MAC addresses.
     pub hosts: BTreeSet<MacAddr>,
+    /// Whether the kernel records those that come to the input rules. That costs every packet of the host a chain.
+    pub traced: bool,
 }
 
 impl Probes {
@@ -150,7 +152,7 @@ impl Plan<'_> {
 
     /// Chain that records probes before the input rules of any firewall.
     pub(super) fn probes_in(&self) -> Option<Chain> {
-        let port = self.wanted.probes.as_ref()?.port;
+        let port = self.wanted.probes.as_ref().filter(|probes| probes.traced)?.port;
         let keep = [(Field::IpSaddr, PROBED[0]), (Field::Ip6Saddr, PROBED[1])]
             .map(|(saddr, set)| Statement::Update(set.into(), Expr::Field(saddr)));
         let rules = self.for_probes(port, "A delivery probe has come so far.", keep);

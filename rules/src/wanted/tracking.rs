@@ -47,7 +47,27 @@ impl Plan<'_> {
             .then(|| fixed(UNTRACKED, KeyType::ProtocolPort, ports, "ports that are not tracked", why))
     }
 
-    pub(super) fn tracking(&self) -> [Chain; 2] {
+    /// The chain behind conntrack, while slices are on the move.
+    pub(super) fn connections(&self) -> Option<Chain> {
+        let is_marked = Statement::Compare(Expr::Mark, Op::Eq, Value::Number(self.must_be_known()));
+        (self.tracked && self.wanted.just_moved || self.wanted.moves_connections()).then(|| {
+            hooked(
+                "connections",
+                Hook { place: Place::Prerouting, priority: BEHIND_CONNTRACK },
+                "what was marked on the way in must be known",
+                "Just behind conntrack: it has said whether it knows the connection.",
+                vec![rule(
+                    "Marked by table netdev onemac, for slices on the move only.",
+                    "from a slice on the move",
+                    vec![is_marked, goto(KNOWN)],
+                )],
+            )
+        })
+    }
+
+    /// The chain to which that one leads. It exists all the time: its rules keep conntrack running, which must know a
+    /// connection before its slice moves.
+    pub(super) fn known(&self) -> Chain {
         let mut sessions: Vec<Statement> = Vec::new();
         for protocol in self.all().flat_map(Self::of_sessions) {
             if !sessions.contains(&protocol) {
@@ -89,23 +109,7 @@ impl Plan<'_> {
             "lives elsewhere, if anywhere",
             vec![Statement::Counter, drop()],
         ));
-        [
-            hooked(
-                "connections",
-                Hook { place: Place::Prerouting, priority: BEHIND_CONNTRACK },
-                "what was marked on the way in must be known",
-                "Just behind conntrack: it has said whether it knows the connection.",
-                vec![rule(
-                    "Marked by table netdev onemac, for slices on the move only.",
-                    "from a slice on the move",
-                    vec![
-                        Statement::Compare(Expr::Mark, Op::Eq, Value::Number(self.must_be_known())),
-                        goto(KNOWN),
-                    ],
-                )],
-            ),
-            chain(KNOWN, "only what belongs to a connection here", "Packets of slices on the move.", known),
-        ]
+        chain(KNOWN, "only what belongs to a connection here", "Packets of slices on the move.", known)
     }
 
     /// Rules at the beginning of `arrival`, before conntrack. A chain of its own would cost more.

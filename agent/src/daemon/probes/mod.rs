@@ -28,7 +28,7 @@ use self::sockets::{Own, Sockets};
 use self::tap::Tap;
 use super::context::Context;
 use crate::gossip::probe::{self, Probe};
-use crate::kernel::netfilter::Netfilter;
+use crate::kernel::netfilter::{Netfilter, Traces};
 use crate::kernel::packet::PacketSocket;
 use crate::kernel::{Kernel, PathState};
 use crate::setup;
@@ -39,13 +39,15 @@ const TURN: Duration = Duration::from_millis(200);
 const ASK: Duration = Duration::from_millis(200);
 /// Least time between the last probe that arrived and one seen by the kernel, for the latter to be a different one.
 const LATER: Duration = Duration::from_millis(150);
+/// Precision of the kernel's times of probes.
+const TICK: Duration = Duration::from_millis(20);
 
 /// Every so many probes one has the device's largest size, as answers to clients may. Where only such frames get lost, that is a
 /// part of all probes ([`seen::Loss`]), and no silence.
 const LARGE_EVERY: u32 = 4;
 
 /// Time and result of the last reading of the kernel's counters.
-type Answer = (Time, [Probed; 2]);
+type Answer = (Time, Traces);
 
 /// Probes of this host, and its knowledge of the others'.
 pub struct Probes {
@@ -61,7 +63,7 @@ pub struct Probes {
     next_probe: Time,
     /// Number of rounds of probes that were sent.
     rounds: u32,
-    asked: Option<(Time, oneshot::Receiver<Option<[Probed; 2]>>)>,
+    asked: Option<(Time, oneshot::Receiver<Option<Traces>>)>,
     answer: Option<Answer>,
     tap: Tap,
     told: Sight,
@@ -218,17 +220,20 @@ impl Probes {
             versions.iter().copied().filter(|version| self.seen.misses_all(now, *version)).collect();
         let since = versions.iter().map(|version| self.seen.newest(*version)).min().unwrap_or(now);
         let silent = !alive.is_empty() && now.since(since) >= self.seen.silence() - self.of.lease / 2;
-        self.ask(now, silent || !missed.is_empty(), netfilter);
+        // Tracing begins and ends with a transaction, so it waits until probes are certainly overdue.
+        let overdue = silent && now.since(since) >= self.seen.interval + TURN * 2;
+        self.ask(now, silent || !missed.is_empty(), overdue || !missed.is_empty(), netfilter);
         // Of two hosts, only clients' frames tell which one is unreachable.
         let in_doubt = alive.len() == 1 && (silent || !missed.is_empty() || node.is_missed());
         self.tap.follow(now, in_doubt, path, context.definition.mac.octets());
         let arrival = match missed.is_empty() {
             true => self.tap.arrival(now),
             false => {
-                let (_, probed) = self.answer?;
-                let lost = |version: &IpVersion| self.lost(now, *version, probed);
+                let answer = self.answer?;
+                let lost = |version: &IpVersion| lost(&self.seen, *version, answer, self.tap.arrival(now));
+                let lost: Vec<Arrival> = missed.iter().map(lost).collect::<Option<_>>()?;
                 // The worst result counts.
-                missed.iter().map(lost).min_by_key(|arrival| match arrival {
+                lost.into_iter().min_by_key(|arrival| match arrival {
                     Arrival::Dropped => 0,
                     Arrival::Filtered => 2,
                     Arrival::Unknown | Arrival::Nothing | Arrival::Clients => 1,
@@ -238,21 +243,8 @@ impl Probes {
         Some(Sight { unseen, arrival })
     }
 
-    /// Returns the place at which the probes of an IP version are lost.
-    fn lost(&self, now: Time, version: IpVersion, probed: [Probed; 2]) -> Arrival {
-        let asked = self.answer.map_or(now, |(at, _)| at);
-        let Probed { device, input } = probed[usize::from(version == IpVersion::V6)];
-        let last = self.seen.newest(version) + LATER;
-        let came = |age: Option<Duration>| age.is_some_and(|age| asked - age > last);
-        match (came(input), came(device)) {
-            (true, _) => Arrival::Filtered,
-            (false, true) => Arrival::Dropped,
-            (false, false) => self.tap.arrival(now),
-        }
-    }
-
     /// Reads the kernel's counters of probes regularly, for as long as `wanted`.
-    fn ask(&mut self, now: Time, wanted: bool, netfilter: &Netfilter) {
+    fn ask(&mut self, now: Time, wanted: bool, trace: bool, netfilter: &Netfilter) {
         if let Some((at, answer)) = &mut self.asked {
             match answer.try_recv() {
                 Ok(probed) => {
@@ -266,8 +258,22 @@ impl Probes {
         if !wanted {
             self.answer = None;
         } else if self.answer.is_none_or(|(at, _)| now.since(at) >= ASK) {
-            self.asked = Some((now, netfilter.probed()));
+            self.asked = Some((now, netfilter.probed(trace)));
         }
+    }
+}
+
+/// Returns the place at which the probes of an IP version are lost; none while the last one has come before they were traced.
+/// `by_tap` is the result if none comes to the device.
+fn lost(seen: &Seen, version: IpVersion, (asked, traces): Answer, by_tap: Arrival) -> Option<Arrival> {
+    let Probed { device, input } = traces.probed[usize::from(version == IpVersion::V6)];
+    let last = seen.newest(version) + LATER;
+    let came = |age: Option<Duration>| age.filter(|age| asked - *age > last);
+    match (came(input), came(device)) {
+        (Some(_), _) => Some(Arrival::Filtered),
+        (None, Some(age)) if age + TICK < traces.traced_for => Some(Arrival::Dropped),
+        (None, Some(_)) if traces.traced_for < seen.silence() => None,
+        (None, _) => Some(by_tap),
     }
 }
 
@@ -306,4 +312,28 @@ fn version_of(address: &IpAddr) -> IpVersion {
 fn versions(vips: &[IpAddr]) -> Vec<IpVersion> {
     let has = |version: &IpVersion| vips.iter().any(|vip| version_of(vip) == *version);
     IpVersion::BOTH.into_iter().filter(has).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A probe that came before the input rules were traced says nothing about them: a firewall may drop probes alone, and the
+    /// host must keep its slices then.
+    #[test]
+    fn only_a_traced_probe_counts_as_dropped() {
+        let ms = Duration::from_millis;
+        let seen = Seen::new(Time::from_millis(10_000), 2, 1, ms(800));
+        let lost = |device: Option<u64>, input: Option<u64>, traced_for| {
+            let probed = [Probed { device: device.map(ms), input: input.map(ms) }; 2];
+            let answer = (Time::from_millis(12_000), Traces { probed, traced_for: ms(traced_for) });
+            lost(&seen, IpVersion::V4, answer, Arrival::Nothing)
+        };
+        assert_eq!(lost(Some(100), None, 0), None);
+        assert_eq!(lost(Some(300), None, 200), None);
+        assert_eq!(lost(Some(100), None, 200), Some(Arrival::Dropped));
+        assert_eq!(lost(Some(100), Some(100), 200), Some(Arrival::Filtered));
+        assert_eq!(lost(None, None, 0), Some(Arrival::Nothing), "none comes: no reason to wait");
+        assert_eq!(lost(Some(900), None, 800), Some(Arrival::Nothing), "none has come since");
+    }
 }

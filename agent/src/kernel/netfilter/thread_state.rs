@@ -15,15 +15,20 @@ use tokio::sync::mpsc as answers;
 
 use super::lease::{self, Keeper};
 use super::watch::{Watch, unwatched};
-use super::{Committed, Leftover, Request, RulesState, Shared};
+use super::{Committed, Leftover, Request, RulesState, Shared, Traces};
 use crate::clock;
 use crate::events::{Kind, News};
 use crate::kernel::cut;
 use crate::kernel::xdp::Sieve;
-use crate::random;
+use crate::{priority, random};
 
 /// Key of the warning about packets that come to this host's own MAC address.
 const MISDIRECTED: &str = "misdirected";
+
+/// Time without a request after which delivery probes are traced no more.
+const TRACED: Duration = Duration::from_secs(1);
+/// Number of slices of all services together above which changes take so long that the thread gives its real-time priority up.
+const MANY_SLICES: usize = 16_384;
 
 /// State of the thread.
 pub(super) struct State {
@@ -32,6 +37,8 @@ pub(super) struct State {
     /// Part of [`Wanted::elsewhere`] that stays after the next renewal of the lease. Packets that the kernel is already treating
     /// as an heir's must still find the rest.
     stays: Option<BTreeSet<(IpAddr, u16)>>,
+    /// Time since which delivery probes are traced, and of the last request for that.
+    traced: Option<(Time, Time)>,
     pub(super) lease: Keeper,
     pub(super) watch: Option<Watch>,
     /// Reason why the kernel has refused the wanted rules; it holds others.
@@ -50,6 +57,7 @@ impl State {
         requests: mpsc::Sender<Request>,
     ) -> std::result::Result<(Self, Leftover), Error> {
         let mut rules = Rules::open()?.named(wanted.table);
+        take_priority_for(&wanted);
         let left = if take_over { rules.read_back()? } else { None };
         let mut leftover = Leftover::default();
         let left_lease = left.as_ref().and_then(|left| left.lease);
@@ -80,12 +88,13 @@ impl State {
         // Rules that are as wanted are not touched.
         if left_lease.is_none() || !rules.verify(&ruleset(&wanted))?.is_empty() {
             let lease = lease_until.and_then(lease::left_until);
-            rules.install(&ruleset(&Wanted { lease, ..wanted.clone() }))?;
+            let ruleset = ruleset(&Wanted { lease, ..wanted.clone() });
+            rules.install_in_portions(&ruleset)?;
         }
         sieve.follow(&wanted);
         let lease = Keeper::start(&wanted, lease_until, rules.commits(), shared.clone(), requests)?;
-        let state =
-            State { rules, wanted, stays, lease, watch: None, refused: None, repairs: 0, shared, sieve };
+        let (traced, watch, refused) = (None, None, None);
+        let state = State { rules, wanted, stays, traced, lease, watch, refused, repairs: 0, shared, sieve };
         state.await_renewal();
         Ok((state, leftover))
     }
@@ -120,7 +129,7 @@ impl State {
                         self.write(&from);
                     }
                 }
-                Request::Probed { done } => drop(done.send(self.rules.probed().ok())),
+                Request::Probed { trace, done } => drop(done.send(self.probed(trace))),
                 Request::Finish { done } => drop(done.send(())),
                 Request::Renewed => self.renewed(),
                 // The rules may have been installed anew since.
@@ -130,6 +139,8 @@ impl State {
                     self.shared.news.store(false, Ordering::Release);
                     self.check();
                     if let Some(done) = done {
+                        self.traced.take_if(|(_, asked)| clock::now().since(*asked) >= TRACED);
+                        self.trace(self.traced.is_some());
                         self.judge_misdirected();
                         let _ =
                             done.send(RulesState { refused: self.refused.clone(), repairs: self.repairs });
@@ -150,14 +161,15 @@ impl State {
             service.slices = inherited(&self.wanted.services, service, sources.get(&service.name));
         }
         wanted.elsewhere = std::mem::take(&mut self.wanted.elsewhere);
-        wanted.token = self.wanted.token;
+        (wanted.token, wanted.just_moved) = (self.wanted.token, self.wanted.just_moved);
         wanted.inside = std::mem::take(&mut self.wanted.inside);
         // The present forwards know more about real servers than the definition.
         wanted.forwards = kept(std::mem::take(&mut self.wanted.forwards), &wanted.forwards);
         if let Some((new, old)) = wanted.probes.as_mut().zip(self.wanted.probes.take()) {
-            new.hosts = old.hosts;
+            (new.hosts, new.traced) = (old.hosts, old.traced);
         }
         self.wanted = wanted;
+        take_priority_for(&self.wanted);
         // The agent's loop waits for this. A check follows each commit, so the rules are read back at once.
         self.put(Rules::replace)
     }
@@ -165,6 +177,8 @@ impl State {
     fn change(&mut self, services: Vec<Service>, elsewhere: BTreeSet<(IpAddr, u16)>) -> bool {
         let from = self.wanted.clone();
         (self.wanted.services, self.wanted.elsewhere) = (services, elsewhere);
+        self.wanted.just_moved =
+            !self.wanted.moves_connections() && (from.just_moved || from.moves_connections());
         self.stays = None;
         // Without a lease this host accepts nothing, so the lease comes first.
         if self.refused.is_none()
@@ -191,6 +205,25 @@ impl State {
             }
         }
         done
+    }
+
+    fn probed(&mut self, trace: bool) -> Option<Traces> {
+        if trace {
+            self.trace(true);
+            let now = clock::now();
+            self.traced = Some((self.traced.map_or(now, |(since, _)| since), now));
+        }
+        let traced_for = self.traced.map_or(Duration::ZERO, |(since, _)| clock::now().since(since));
+        Some(Traces { probed: self.rules.probed().ok()?, traced_for })
+    }
+
+    /// Adds or removes the chain that traces delivery probes.
+    fn trace(&mut self, traced: bool) {
+        if self.wanted.probes.as_ref().is_some_and(|probes| probes.traced != traced) {
+            let from = self.wanted.clone();
+            self.wanted.probes.iter_mut().for_each(|probes| probes.traced = traced);
+            self.write(&from);
+        }
     }
 
     /// Changes the elements of the kernel's sets from the former wanted state to the present one.
@@ -228,16 +261,17 @@ impl State {
 
     /// Asks to be told of the next renewal if it will leave work to do.
     fn await_renewal(&self) {
-        if self.stays.is_some() || self.sieve.is_there() {
+        if self.stays.is_some() || self.wanted.just_moved || self.sieve.is_there() {
             self.lease.tell_once();
         }
     }
 
     fn renewed(&mut self) {
         self.sieve.renew(self.wanted.longest_lease);
-        if let Some(stays) = self.stays.take() {
+        if self.stays.is_some() || self.wanted.just_moved {
             let from = self.wanted.clone();
-            self.wanted.elsewhere = stays;
+            self.wanted.elsewhere = self.stays.take().unwrap_or_else(|| from.elsewhere.clone());
+            self.wanted.just_moved = false;
             self.write(&from);
         }
         self.await_renewal();
@@ -317,7 +351,7 @@ impl State {
 
     /// Makes the kernel hold the wanted rules, or takes the shared device down.
     fn install(&mut self) -> bool {
-        self.put(Rules::install)
+        self.put(Rules::install_in_portions)
     }
 
     fn put(&mut self, how: fn(&mut Rules, &Ruleset) -> std::result::Result<(), Error>) -> bool {
@@ -354,6 +388,15 @@ impl State {
         self.refused.clone().map_or(Ok(()), Err)?;
         self.shared.gate.open().map_err(|error| format!("cannot bring the shared device up: {error}"))
     }
+}
+
+/// Gives this thread ordinary priority if the wanted rules are large: neither the agent's loop nor servers must wait for seconds.
+fn take_priority_for(wanted: &Wanted) {
+    // Where the agent has no real-time priority, or cannot get it back, the thread goes on without.
+    let _ = match wanted.services.len() * wanted.slices as usize > MANY_SLICES {
+        true => onemac_checks::take_ordinary_priority(),
+        false => priority::raise(),
+    };
 }
 
 /// Returns the end of a lease found in the kernel, on the protocol's clock: by the kernel's count or by the wall clock, whichever
@@ -519,6 +562,7 @@ mod tests {
             serves_directors: false,
             test_clients: Default::default(),
             elsewhere: BTreeSet::new(),
+            just_moved: false,
             inside: Default::default(),
             gossip: None,
             probes: None,
