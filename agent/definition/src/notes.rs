@@ -24,8 +24,10 @@ const DATABASES: [(u16, &str); 6] = [
     (27017, "MongoDB"),
 ];
 
-/// Most slices of all services together with which `test-env/bench/size` runs.
+/// Most slices, and real servers, of all services together with which a death in `test-env/bench/size` costs hardly more than
+/// usual.
 const SLICES_TRIED: u32 = 64 * 1024;
+const SERVERS_TRIED: usize = 640;
 
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -35,7 +37,7 @@ impl fmt::Display for Note {
 
 impl Definition {
     /// The gaps: services whose clients need another one too, databases that may get two writers, services and
-    /// routers without a check, and more slices than the kernel moves in time.
+    /// routers without a check, and more slices or real servers than were tried.
     #[must_use]
     pub fn notes(&self) -> Vec<Note> {
         let companions = self.companions().into_iter();
@@ -46,6 +48,7 @@ impl Definition {
             .chain(self.unchecked())
             .chain(self.ways_out())
             .chain(self.size())
+            .chain(self.many_servers())
             .collect()
     }
 
@@ -54,11 +57,21 @@ impl Definition {
         let services = self.services.len() as u32;
         (services * self.slices > SLICES_TRIED).then(|| Note {
             what: format!(
-                "{services} services of {} slices each: the kernel needs seconds to move them, and hosts may lose their leases \
+                "{services} services of {} slices each: the kernel needs seconds to move them, and a dead host's clients wait \
                  meanwhile",
                 self.slices
             ),
             advice: format!("write `slices: {}`, or fewer services with more ports each", 1 << (SLICES_TRIED / services).ilog2()),
+        })
+    }
+
+    /// Each host checks each server of each service, and has rules for it.
+    fn many_servers(&self) -> Option<Note> {
+        let backends = self.services.iter().filter_map(|service| service.backends.as_ref());
+        let servers: usize = backends.map(|backends| backends.servers.len()).sum();
+        (servers > SERVERS_TRIED).then(|| Note {
+            what: format!("{servers} real servers in all services together: no more than {SERVERS_TRIED} have been tried"),
+            advice: "join services that have the same servers into one with several ports, or try a failover before you rely on it".into(),
         })
     }
 

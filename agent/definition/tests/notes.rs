@@ -81,3 +81,16 @@ fn more_slices_than_were_tried_are_told() {
     assert!(advice(17, 4096).is_some_and(|advice| advice.contains("`slices: 2048`")));
     assert!(advice(64, 2048).is_some_and(|advice| advice.contains("`slices: 1024`")));
 }
+
+#[test]
+fn more_real_servers_than_were_tried_are_told() {
+    let is_told = |each: u8| {
+        let servers: Vec<String> = (1..=each).map(|n| format!("{{ address: 10.0.0.{n} }}")).collect();
+        let backends = format!("{{ method: direct, servers: [{}] }}", servers.join(", "));
+        let service = |n| format!("  - {{ name: s{n}, ports: [{}], backends: {backends} }}\n", 10_000 + n);
+        let services: String = (0..64).map(service).collect();
+        let notes = accept(&format!("{TWO_HOSTS}services:\n{services}")).notes();
+        notes.iter().any(|note| note.what.starts_with(&format!("{} real servers", 64 * u32::from(each))))
+    };
+    assert_eq!((is_told(10), is_told(11)), (false, true));
+}

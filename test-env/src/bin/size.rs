@@ -1,4 +1,4 @@
-//! Definitions with as many slices as `onemac check` takes without a warning, and one with many real servers, beside a usual one:
+//! Definitions with as many slices as `onemac check` takes, and one with many real servers, beside a usual one:
 //! a start with a host missing, a join, a refused reload and a death.
 //!
 //! Run by hand through `test-env/bench/size`; no test judges a time.
@@ -28,11 +28,12 @@ struct Size {
     servers: u8,
 }
 
-const SIZES: [Size; 4] = [
+const SIZES: [Size; 5] = [
     Size { services: 3, slices: 1024, servers: 0 },
     Size { services: 64, slices: 1024, servers: 0 },
     Size { services: 16, slices: 4096, servers: 0 },
-    Size { services: 30, slices: 1024, servers: 10 },
+    Size { services: 64, slices: 4096, servers: 0 },
+    Size { services: 64, slices: 1024, servers: 10 },
 ];
 
 #[derive(Serialize)]
@@ -57,15 +58,24 @@ struct Options {
     /// Only the usual size.
     #[arg(long)]
     quick: bool,
+    /// Only this size.
+    #[arg(long, num_args = 3, value_names = ["SERVICES", "SLICES", "SERVERS"], conflicts_with = "quick")]
+    only: Option<Vec<u16>>,
     /// Figures as JSON.
     #[arg(long)]
     json: bool,
 }
 
 fn main() -> Result<()> {
-    let Options { quick, json } = Options::parse();
+    let Options { quick, only, json } = Options::parse();
     let _line = progress::show();
-    let sizes = if quick { &SIZES[..1] } else { &SIZES };
+    let sizes = match only.as_deref() {
+        Some(&[services, slices, servers]) => {
+            &[Size { services, slices: slices.into(), servers: servers.try_into()? }]
+        }
+        _ if quick => &SIZES[..1],
+        _ => &SIZES,
+    };
     let mut missed = false;
     for (number, size) in (1..).zip(sizes) {
         progress::part("size", number, sizes.len());

@@ -22,6 +22,10 @@ use crate::time::Time;
 /// first bytes for a copy.
 const RELAY_TAIL: Duration = Duration::from_millis(100);
 
+/// Number of slices of all services together for which a kernel gets ready at once, and the time for each further one.
+const QUICK_SLICES: u32 = 16_384;
+const PER_SLICE: Duration = Duration::from_micros(30);
+
 /// A kernel change on its way.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Pending {
@@ -84,7 +88,8 @@ impl Node {
     /// Time for which a slice stays with its old owner while the new one gets ready. It costs only balance. A host
     /// blocked by a stale report can acquire one expiry later.
     fn patience(&self) -> Duration {
-        self.expiry() * 3 / 2
+        let slices = self.cluster.services.len() as u32 * self.cluster.slices;
+        self.expiry() * 3 / 2 + PER_SLICE * slices.saturating_sub(QUICK_SLICES)
     }
 
     /// Releases and acquires slices as far as the view, the agreement and the others' claims allow. Agreement counts only while

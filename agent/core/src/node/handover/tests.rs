@@ -4,6 +4,7 @@ use alloc::vec::Vec;
 
 use super::super::testing::{NOW, actions, host, ms, peer, report, set};
 use super::*;
+use crate::service::Service;
 use crate::slice_states::SliceState::{self, *};
 
 const DNS: &str = "dns";
@@ -259,4 +260,19 @@ fn who_gives_nothing_away_waits_for_nobody() {
         node.hand_over(NOW, false, true);
         assert_eq!(node.patient_until.is_some(), gives);
     }
+}
+
+/// A slice that is released before its next owner is ready loses packets.
+#[test]
+fn the_next_owner_of_very_many_slices_gets_more_time() {
+    let mut node = host(&["a"]);
+    let mut patience = |services: usize, slices| {
+        node.cluster.services = (0..services).map(|n| Service::shared(&format!("s{n}"))).collect();
+        node.cluster.slices = slices;
+        node.patience().as_millis()
+    };
+    assert_eq!(
+        [patience(1, 8), patience(16, 1024), patience(64, 1024), patience(64, 4096)],
+        [1305, 1305, 2779, 8677]
+    );
 }
