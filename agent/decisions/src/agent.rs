@@ -7,7 +7,7 @@ use std::mem::take;
 use std::ops::Deref;
 use std::time::Duration;
 
-use onemac_core::node::{Action, Input, Node, Sources};
+use onemac_core::node::{Action, Input, LARGE, Node, Sources};
 use onemac_core::report::{HostState, More, Report};
 use onemac_core::time::Time;
 
@@ -28,8 +28,6 @@ const IGNORED: Duration = Duration::from_secs(60);
 
 /// Part of a heartbeat, as a divisor, within which heartbeats are read together while no slices move.
 const TOGETHER: u32 = 16;
-/// Number of hosts above which they are always read together: a step for each frame would take longer than the pause.
-const LARGE: usize = 16;
 
 /// Action for the driver to carry out.
 #[derive(Debug)]
@@ -240,6 +238,7 @@ impl Agent {
     /// Returns the time for which frames may wait to be read together, after one was read.
     pub fn pause(&self) -> Duration {
         let definition = self.definitions.in_force();
+        // Among many hosts a step for each frame would take longer than the pause.
         if definition.hosts.len() > LARGE || self.is_settled() {
             definition.timing.heartbeat / TOGETHER
         } else {

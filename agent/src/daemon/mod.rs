@@ -261,7 +261,8 @@ async fn serve(
     let path = kernel.guard(known.clone());
     let (frame_watch, frames) =
         frame_watch::open(path.clone(), definition.timing.heartbeat, &context.warnings)?;
-    let (reach, answers) = reach::open(path.clone(), &setup::timing(definition))?;
+    let members = reach::Members::of(definition, &agent);
+    let (reach, answers) = reach::open(path.clone(), &setup::timing(definition), members)?;
     let alarm = Alarm::new().map_err(cannot!("make a timer"))?;
     let sources = NoticeSources { bodies: spread_bodies, frames, answers, path, commits, questions, signals };
     let inputs = Inputs { alarm, incoming, gossip_in, notices: sources.merge(anti_entropy.ended()) };

@@ -76,9 +76,10 @@ impl Reach {
 pub fn open(
     path: watch::Receiver<PathState>,
     timing: &Timing,
+    members: Members,
 ) -> Result<(Reach, mpsc::Receiver<Option<bool>>)> {
     let (tell, answers) = mpsc::channel(1);
-    let (wanted, members) = (Arc::new(AtomicBool::new(false)), Arc::default());
+    let (wanted, members) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(members)));
     let asker = Asker {
         path,
         window: window(timing),

@@ -43,7 +43,7 @@ struct Figures {
 
 fn main() -> Result<()> {
     let (mut hosts, mut span, mut json, mut verbose) = (16, Duration::from_secs(600), false, false);
-    let (mut idle, mut apart) = (false, false);
+    let (mut idle, mut apart, mut lease) = (false, false, None);
     let mut args = std::env::args().skip(1);
     while let Some(arg) = args.next() {
         match arg.as_str() {
@@ -55,6 +55,7 @@ fn main() -> Result<()> {
             "--hosts" => {
                 hosts = args.next().and_then(|n| n.parse().ok()).context("--hosts takes a number")?
             }
+            "--lease" => lease = Some(args.next().context("--lease takes a time, such as 3s")?),
             "--quick" => span = Duration::from_secs(20),
             "--idle" => idle = true,
             "--apart" => apart = true,
@@ -63,7 +64,7 @@ fn main() -> Result<()> {
             other => {
                 say!(
                     "there are --minutes N (10), --hosts N (16), --quick (20 s), --idle (nothing else runs; with \
-                     --apart, gossip has a network of its own), --json and --verbose (what the logs say)"
+                     --apart, gossip has a network of its own; with --lease TIME, another lease), --json and --verbose (what the logs say)"
                 );
                 if other == "--help" {
                     return Ok(());
@@ -75,7 +76,7 @@ fn main() -> Result<()> {
     }
     let _line = progress::show();
     if idle {
-        let idle = rest(hosts, span, apart)?;
+        let idle = rest(hosts, span, apart, lease.as_deref())?;
         if json {
             say!("{}", serde_json::to_string(&idle)?);
         } else {
@@ -153,10 +154,13 @@ const AGREED: Duration = Duration::from_secs(300);
 /// Time after which the effects of a start are over.
 const CALM: Duration = Duration::from_secs(5);
 
-fn rest(hosts: u8, span: Duration, apart: bool) -> Result<Idle> {
+fn rest(hosts: u8, span: Duration, apart: bool, lease: Option<&str>) -> Result<Idle> {
     let mut plan = Plan::hosts(hosts);
     if apart {
         plan = plan.gossip_apart();
+    }
+    if let Some(lease) = lease {
+        plan = plan.lease(lease);
     }
     let lab = Lab::build(&plan)?;
     let began = Instant::now();

@@ -87,6 +87,9 @@ const NAME_CONFLICTS_MAX: u32 = 8;
 /// Time between two [`Input::Unauthenticated`] for one host; callers need not give more.
 pub const UNAUTHENTICATED_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Number of hosts above which a cluster is large: what all hosts send at once may be more than each can read in time.
+pub const LARGE: usize = 16;
+
 /// Divisor of the heartbeat interval: a heartbeat that is due within this part goes out when another host is heard.
 const EARLY: u32 = 4;
 
@@ -494,7 +497,7 @@ impl Node {
         self.update_holds();
         self.update_view();
         if beat {
-            self.outbox.beat();
+            self.outbox.beat(self.slept.is_some_and(|at| now.since(at) < self.timing.lease));
             if self.cluster.hosts.len() == 1 {
                 // No other host could take over, and none receives a heartbeat: the step itself counts as one.
                 self.lease.sent(now);

@@ -11,7 +11,7 @@ use alloc::string::String;
 use serde::Serialize;
 
 use super::handover::relayed;
-use super::{Action, Node, Phase, Recipients};
+use super::{Action, LARGE, Node, Phase, Recipients};
 use crate::report::{Claims, More, Report, SPEAKS};
 use crate::slice_states;
 use crate::slices::SliceSet;
@@ -58,10 +58,10 @@ impl Outbox {
         self.to.insert(host);
     }
 
-    /// Queues a heartbeat.
-    pub(super) fn beat(&mut self) {
+    /// Queues a heartbeat. In a large cluster, a host that `is_late` tells its news by heartbeats alone.
+    pub(super) fn beat(&mut self, is_late: bool) {
         self.heartbeat = true;
-        self.left = news_max(self.peers);
+        self.left = if is_late && self.peers >= LARGE { 0 } else { news_max(self.peers) };
     }
 
     /// Drops all queued reports.
@@ -158,4 +158,31 @@ impl Node {
 /// The claims without services that have no slices.
 fn filled<'a>(claims: impl Iterator<Item = (&'a String, SliceSet)>) -> Claims {
     claims.filter(|(_, slices)| !slices.is_empty()).map(|(s, slices)| (s.clone(), slices)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::format;
+    use alloc::vec::Vec;
+
+    use super::super::Input;
+    use super::super::testing::{NOW, actions, host, ms};
+    use super::*;
+
+    #[test]
+    fn a_late_host_of_a_large_cluster_keeps_news_for_its_next_heartbeat() {
+        let tells_at_once = |others: usize, heartbeat_after: u64| {
+            let names: Vec<String> = (0..others).map(|n| format!("h{n}")).collect();
+            let mut node = host(&names.iter().map(String::as_str).collect::<Vec<_>>());
+            let at = NOW + ms(heartbeat_after);
+            // A host that has slept reads before it beats.
+            [at, at + ms(40)].into_iter().for_each(|now| node.handle(now, Input::Tick));
+            actions(&mut node);
+            node.outbox.tell_all();
+            actions(&mut node).iter().any(|action| matches!(action, Action::Publish { .. }))
+        };
+        assert!(tells_at_once(LARGE, 100));
+        assert!(!tells_at_once(LARGE, 200));
+        assert!(tells_at_once(LARGE - 1, 200));
+    }
 }

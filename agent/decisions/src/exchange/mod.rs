@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use onemac_core::node::Recipients;
+use onemac_core::node::{LARGE, Recipients};
 use onemac_core::report::{HostState, More, Report, Stamp};
 use onemac_core::time::Time;
 
@@ -231,7 +231,8 @@ impl Exchange {
             self.spread = Some(body.digest);
             self.last_sent = now;
             self.crowded = self.is_crowded(now);
-            self.unicasts_left = if now == self.in_time_since { 0 } else { UNICASTS_MAX };
+            let is_late = now == self.in_time_since || self.holds_back(now);
+            self.unicasts_left = if is_late { 0 } else { UNICASTS_MAX };
         }
         Some(Outgoing { messages, broadcast: all, unicast_to, anti_entropy })
     }
@@ -263,6 +264,10 @@ impl Exchange {
         let changes = body.changes(report);
         self.body = Some(body);
         self.body_sent = false;
+        if self.others.len() >= LARGE {
+            // While many hosts join, others miss each body because it is new, not because it is large.
+            self.peers.values_mut().for_each(|peer| peer.missed = 0);
+        }
         changes
     }
 
@@ -309,6 +314,10 @@ impl Exchange {
                 }
                 // A host that misses the body may have received our frame, or only a datagram.
                 None | Some(Some(Missing::Body)) => unknown.push(other),
+                // Broadcasts pass the other way, so the host has probably missed ours because they came late.
+                Some(_) if self.holds_back(now) && peer.is_some_and(|it| self.is_recent(now, it.frame)) => {
+                    unknown.push(other);
+                }
                 Some(_) => unreached.push(other.clone()),
             }
         }
@@ -321,6 +330,12 @@ impl Exchange {
     /// Whether missing messages may still wait in this host's sockets.
     fn is_settling(&self, now: Time) -> bool {
         now.since(self.in_time_since) < self.interval * SETTLING
+    }
+
+    /// Whether this host has been late in a large cluster. Others miss its messages for that reason, and it misses theirs: more
+    /// messages would make all of them later still.
+    fn holds_back(&self, now: Time) -> bool {
+        self.others.len() >= LARGE && self.is_settling(now)
     }
 
     fn is_recent(&self, now: Time, heard: Option<Time>) -> bool {
@@ -336,6 +351,10 @@ impl Exchange {
     /// Returns the part of a host's messages that does not arrive here.
     fn missing(&self, now: Time, host: &str) -> Option<Missing> {
         let Some(peer) = self.peers.get(host).filter(|peer| self.is_recent(now, peer.heard())) else {
+            if self.holds_back(now) && self.peers.get(host).is_some_and(|peer| peer.proven && peer.delivered)
+            {
+                return None;
+            }
             return Some(if self.is_settling(now) { Missing::Body } else { Missing::Everything });
         };
         match (self.is_recent(now, peer.frame), self.is_recent(now, peer.datagram)) {

@@ -150,6 +150,44 @@ fn who_is_late_itself_asks_nobody_to_pass_on_words_and_passes_on_none() {
     net.ensure_all_heard(100);
 }
 
+/// All hosts of a machine that is overloaded are late, and each datagram would make them later.
+#[test]
+fn a_late_host_of_many_sends_no_datagram_to_each_unless_broadcasts_are_lost() {
+    for broadcasts_pass in [true, false] {
+        let mut net = Net::new(20);
+        if !broadcasts_pass {
+            net.frames_cut = (0..20).flat_map(|from| (0..20).map(move |to| (from, to))).collect();
+        }
+        net.heartbeats(30);
+        for _ in 0..4 {
+            net.now += INTERVAL_MS;
+            (1..20).for_each(|host| net.heartbeat_of(host, &Recipients::All));
+        }
+        net.last.clear();
+        net.heartbeat_of(0, &Recipients::All);
+        let datagrams = net.last.iter().filter(|(from, to, _)| *from == 0 && to.is_some()).count();
+        assert_eq!(datagrams, if broadcasts_pass { UNKNOWN_BATCH } else { 19 });
+        net.heartbeat();
+        net.ensure_all_heard(0);
+    }
+}
+
+/// While many hosts join, each body is soon replaced, and a busy host misses one after the other.
+#[test]
+fn a_host_that_misses_ever_new_bodies_of_many_is_not_taken_for_narrow() {
+    let mut net = Net::new(20);
+    net.heartbeats(20);
+    net.narrow = Some((2, 500));
+    net.reports[0].claims = (0..8).map(|n| (format!("s{n}"), (0..1024).step_by(3).collect())).collect();
+    for weight in 2..12 {
+        net.reports[0].weight = weight;
+        net.heartbeats(2);
+    }
+    assert_eq!(net.hosts[0].narrow(at(net.now)).count(), 0);
+    net.heartbeats(8);
+    assert_eq!(net.hosts[0].narrow(at(net.now)).collect::<Vec<_>>(), ["h2"], "it misses one that stays");
+}
+
 /// A report with a third of 1,024 slices for eight services takes more than one small message.
 #[test]
 fn a_host_that_no_large_message_reaches_hears_every_change() {

@@ -234,6 +234,8 @@ impl Answers {
         }
         let vips = &here.context.definition.vips;
         let first = versions(vips).first().copied();
+        // Every host reads the questions of all that start together.
+        let joining = JOINING * (here.context.definition.hosts.len().div_ceil(16) as u32).min(3);
         for vip in vips.iter().take(ADDRESSES_MAX) {
             let version = version_of(vip);
             let Some((asker, owner)) = asker(here, version) else { continue };
@@ -241,7 +243,7 @@ impl Answers {
             if question.owner != owner {
                 *question = Question { owner, ..Question::default() };
             }
-            let interval = if joins { JOINING } else { QUESTIONS[usize::from(Some(version) != first)] };
+            let interval = if joins { joining } else { QUESTIONS[usize::from(Some(version) != first)] };
             if question.dialogue.ask(here.now, interval) {
                 wire.send(request((MacAddr(here.path.mac), asker), *vip, None));
                 if question.owner.is_none() {
