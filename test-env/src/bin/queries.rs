@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Parser;
 use onemac_test_env::dns::Dnsperf;
 use onemac_test_env::{Lab, Plan, addr, median};
@@ -92,6 +92,9 @@ fn serve(lab: &Lab, with_agent: bool) -> Result<()> {
         }
         (true, false) => {
             host.stop_agent()?;
+            // The last host of a cluster leaves its rules behind.
+            let cleaned = host.onemac(&["clean"])?;
+            ensure!(cleaned.code == 0, "{cleaned:?}");
             addresses(lab, "add", "nodad")?;
         }
         _ => {}
@@ -111,5 +114,7 @@ fn addresses(lab: &Lab, action: &str, flag: &str) -> Result<()> {
 fn rate(lab: &Lab, servers: (Ipv4Addr, Ipv6Addr), span: Duration) -> Result<f64> {
     let load = Dnsperf::start_flat_out_at(lab, servers)?;
     sleep(span);
-    load.stop()?.per_second()
+    let rate = load.stop()?.per_second()?;
+    ensure!(rate > 0.0, "nobody answers at {servers:?}");
+    Ok(rate)
 }
