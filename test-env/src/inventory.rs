@@ -8,6 +8,22 @@ use serde_json::Value;
 
 use crate::host::Host;
 
+/// The agent's chains that come and go while it runs.
+const PASSING_CHAINS: [&str; 2] = ["connections", "probes"];
+
+/// Returns a listing by nft without the agent's chains that come and go, and without empty lines.
+#[must_use]
+pub fn without_passing_chains(listing: &str) -> String {
+    let mut is_within = false;
+    let lasts = |line: &&str| {
+        is_within |= PASSING_CHAINS.iter().any(|name| line.starts_with(&format!("\tchain {name} {{")));
+        let lasts = !is_within && !line.is_empty();
+        is_within &= *line != "\t}";
+        lasts
+    };
+    listing.lines().filter(lasts).flat_map(|line| [line, "\n"]).collect()
+}
+
 /// A resource that is counted, and its allowed growth: a percentage of the first count, and a number.
 #[derive(Clone, Copy, Debug)]
 pub struct Counted {
@@ -69,6 +85,9 @@ pub fn inventory(host: &Host) -> Result<Inventory> {
     let rules = host.netns().run("nft", &["-j", "list", "ruleset"])?;
     let rules: Value = serde_json::from_str(&rules).context("nft's JSON")?;
     let objects = rules["nftables"].as_array().context("nft lists nothing")?;
+    let passes = |object: &Value| {
+        PASSING_CHAINS.iter().any(|name| object["chain"]["name"] == *name || object["rule"]["chain"] == *name)
+    };
     // Not the kernel's own count, which includes connections that it is about to forget.
     let followed = host.netns().run("conntrack", &["-L"])?;
     Ok([
@@ -82,7 +101,7 @@ pub fn inventory(host: &Host) -> Result<Inventory> {
         ip("-o addr")?,
         ip("route show table all")? + ip("-6 route show table all")?,
         ip("rule")? + ip("-6 rule")?,
-        objects.len() as u64,
+        objects.iter().filter(|object| !passes(object)).count() as u64,
         objects.iter().map(elements).sum(),
         followed.lines().count() as u64,
     ])
@@ -141,5 +160,12 @@ mod tests {
         let set = serde_json::json!({"set": {"name": "a", "elem": [1, 2, {"elem": {"val": 3}}]}});
         assert_eq!(elements(&set), 3);
         assert_eq!(elements(&serde_json::json!({"chain": {"name": "b"}})), 0);
+    }
+
+    #[test]
+    fn only_the_passing_chains_are_left_out_of_a_listing() {
+        let chain = |name| format!("\tchain {name} {{ # handle 4\n\t\taccept\n\t}}\n");
+        let listing = ["arrival", "probes", "known"].map(chain).join("\n");
+        assert_eq!(without_passing_chains(&listing), chain("arrival") + &chain("known"));
     }
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use onemac_test_env::dns::Prober;
+use onemac_test_env::inventory::without_passing_chains;
 use onemac_test_env::{
     Host, Lab, Netns, OwnFiles, Plan, Process, Server, addr, ask_udp, client_v4, client_v6, fetch_tcp,
     neighbour_v4, neighbour_v6, poll_until, warns_of,
@@ -275,8 +276,8 @@ fn ensure_own_addresses(lab: &Lab) -> Result<()> {
 fn tables(host: &Host) -> Result<(u64, String)> {
     let life = host.status()?["incarnation"].as_u64().context("no incarnation in the status")?;
     let list = |family| host.netns().run("nft", &["-s", "-t", "-a", "list", "table", family, "onemac"]);
-    let tables = ["netdev", "inet", "arp"].into_iter().map(list).collect::<Result<_>>()?;
-    Ok((life, tables))
+    let tables = ["netdev", "inet", "arp"].into_iter().map(list).collect::<Result<String>>()?;
+    Ok((life, without_passing_chains(&tables)))
 }
 
 /// Checks that a reload changes nothing of onemac, and that no client gets two answers meanwhile.

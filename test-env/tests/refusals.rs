@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::dns::Prober;
+use onemac_test_env::inventory::without_passing_chains;
 use onemac_test_env::{Host, Lab, Plan, Snapshot, addr, binary, owned_slices};
 use serde_json::Value;
 
@@ -139,7 +140,8 @@ fn with_a_shared_address_already_elsewhere_on_the_wire() -> Result<()> {
 fn with_an_agent_on_the_host_already() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     let host = lab.host(1);
-    let rules = host.netns().run("nft", &["list", "chains"])?;
+    let chains = || host.netns().run("nft", &["list", "chains"]).map(|all| without_passing_chains(&all));
+    let rules = chains()?;
     for run_dir in [host.run_dir(), host.dir().join("run2")] {
         let mut second = host.netns().command("timeout");
         second.args(["-k", "1", "20"]).arg(binary()?);
@@ -150,7 +152,7 @@ fn with_an_agent_on_the_host_already() -> Result<()> {
         ensure!(said.contains("another"), "said:\n{said}");
     }
     // The first agent lives, answers, and serves.
-    assert_eq!(rules, host.netns().run("nft", &["list", "chains"])?);
+    assert_eq!(rules, chains()?);
     lab.wait_settled()?;
     let clean = host.onemac(&["clean"])?;
     ensure!(clean.code == 1, "clean under a running agent: {clean:?}");

@@ -47,15 +47,20 @@ fn open_log() -> io::Result<(Log, bool)> {
     }
 }
 
-fn start_log(log: &Log, journal: bool) {
+/// Returns the filter that a value of `ONEMAC_LOG` asks for; the usual one if it is empty or unreadable.
+fn filter(asked: &str) -> Targets {
+    let parts: Vec<&str> = asked.split(',').map(str::trim).filter(|part| !part.is_empty()).collect();
+    let asked = parts.join(",").parse().ok().filter(|_| !parts.is_empty());
     // chitchat warns of every dead seed in every round; the core tells which hosts are alive. netlink_proto takes news
     // of settings that it cannot decode for an error.
-    let usual = Targets::new()
-        .with_default(LevelFilter::INFO)
-        .with_targets([("chitchat", LevelFilter::ERROR), ("netlink_proto", LevelFilter::OFF)]);
-    let asked = std::env::var("ONEMAC_LOG").ok().and_then(|text| text.parse().ok());
+    let quiet = [("chitchat", LevelFilter::ERROR), ("netlink_proto", LevelFilter::OFF)];
+    asked.unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO).with_targets(quiet))
+}
+
+fn start_log(log: &Log, journal: bool) {
     let fields = if journal { LevelFilter::INFO } else { LevelFilter::OFF };
-    let filter = asked.unwrap_or(usual).with_target(events::JOURNAL, fields);
+    let filter =
+        filter(&std::env::var("ONEMAC_LOG").unwrap_or_default()).with_target(events::JOURNAL, fields);
     if journal {
         tracing_subscriber::registry().with(filter).with(Entries(log.clone())).init();
     } else {
@@ -82,5 +87,29 @@ struct LastLines(Log);
 impl Drop for LastLines {
     fn drop(&mut self) {
         self.0.finish(LAST_LINES);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+
+    use super::filter;
+
+    #[test]
+    fn blanks_and_spare_commas_in_the_filter_silence_nothing() {
+        let most = |asked, target| {
+            let levels = [Level::DEBUG, Level::INFO, Level::WARN, Level::ERROR];
+            levels.into_iter().find(|level| filter(asked).would_enable(target, level))
+        };
+        assert_eq!(most("debug,", "onemac"), Some(Level::DEBUG));
+        assert_eq!(most("warn, onemac::gossip=debug", "onemac::gossip::socket"), Some(Level::DEBUG));
+        assert_eq!(most("warn, onemac::gossip=debug", "onemac::daemon"), Some(Level::WARN));
+        for usual in ["", " ", "onemac=loud"] {
+            assert_eq!(
+                [most(usual, "onemac"), most(usual, "chitchat")],
+                [Some(Level::INFO), Some(Level::ERROR)]
+            );
+        }
     }
 }

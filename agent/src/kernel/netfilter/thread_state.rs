@@ -57,7 +57,6 @@ impl State {
         requests: mpsc::Sender<Request>,
     ) -> std::result::Result<(Self, Leftover), Error> {
         let mut rules = Rules::open()?.named(wanted.table);
-        take_priority_for(&wanted);
         let left = if take_over { rules.read_back()? } else { None };
         let mut leftover = Leftover::default();
         let left_lease = left.as_ref().and_then(|left| left.lease);
@@ -104,6 +103,8 @@ impl State {
         inbox: &mpsc::Receiver<Request>,
         committed: &answers::UnboundedSender<Committed>,
     ) {
+        // Not before: the thread of the lease would inherit it, and may have no right to rise.
+        take_priority_for(&self.wanted);
         let mut queue = VecDeque::new();
         while let Some(request) = queue.pop_front().or_else(|| inbox.recv().ok()) {
             queue.extend(inbox.try_iter());

@@ -267,7 +267,7 @@ fn who_gives_nothing_away_waits_for_nobody() {
 fn the_next_owner_of_very_many_slices_gets_more_time() {
     let mut node = host(&["a"]);
     let mut patience = |services: usize, slices| {
-        node.cluster.services = (0..services).map(|n| Service::shared(&format!("s{n}"))).collect();
+        node.cluster.services = (0..services).map(|n| Service::shared(format!("s{n}"))).collect();
         node.cluster.slices = slices;
         node.patience().as_millis()
     };
