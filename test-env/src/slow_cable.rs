@@ -77,14 +77,17 @@ fn open(device: &str) -> Result<Socket> {
 
 fn pass(mut from: &Socket, to: &Socket, delay: &Weak<Mutex<Delay>>) {
     let (began, mut dice, mut buffer) = (Instant::now(), Dice::new(1), vec![0; 1 << 17]);
-    let mut waiting = BTreeMap::new();
+    let (mut waiting, mut next_burst) = (BTreeMap::new(), 0);
     for number in 0u64.. {
         let Some(delay) = delay.upgrade() else { return };
         if let Ok(length) = from.read(&mut buffer) {
             let Delay { late, jitter, burst } = *delay.lock();
             let due = (began.elapsed() + late + jitter * dice.below(1000) as u32 / 1000).as_millis();
-            waiting
-                .insert((due.next_multiple_of(burst.as_millis().max(1)), number), buffer[..length].to_vec());
+            if !burst.is_zero() {
+                next_burst = due.next_multiple_of(burst.as_millis());
+            }
+            // Bursts keep the order, also the last one: no frame of the repaired cable overtakes it.
+            waiting.insert((due.max(next_burst), number), buffer[..length].to_vec());
         }
         while let Some(frame) =
             waiting.first_entry().filter(|frame| frame.key().0 <= began.elapsed().as_millis())
