@@ -23,6 +23,9 @@ use crate::kernel::addresses::socket_for;
 use crate::kernel::packet::PacketSocket;
 use crate::random;
 
+/// Bytes of a socket's buffer that a small frame takes at most, with the kernel's book-keeping.
+const ROOM_FOR_ONE: usize = 4096;
+
 /// Test of one server.
 #[derive(Clone, Debug)]
 pub struct Question {
@@ -53,6 +56,8 @@ pub fn ask(
     patience: Duration,
 ) -> io::Result<BTreeSet<Key>> {
     let socket = PacketSocket::open_for(device, libc::ETH_P_ALL as u16, &segment::accepting())?;
+    // No answer is read before all questions have left; the usual buffer has room for some 200.
+    socket.set_buffers(ROOM_FOR_ONE * (questions.len() + 64));
     let wire = Wire { socket, mac: mac_of(device)? };
     let random = u32::from_le_bytes(random::bytes().map_err(io::Error::other)?);
     // Ports outside the range from which the kernel takes its own, so that no real connection is hit.

@@ -19,6 +19,8 @@ const LOAD: Load = Load { v4: 50, v6: 50, every: Duration::from_millis(50) };
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Time after a step in which its losses show.
 const AFTERWARDS: Duration = Duration::from_secs(2);
+/// Rules that give a real server's web server the ports of all services: directors try these too.
+const ALL_PORTS: &str = "table ip lab { chain to_web { type nat hook prerouting priority -100; tcp dport >= 10000 redirect to :80; }; }";
 
 #[derive(Clone, Copy, Serialize)]
 struct Size {
@@ -121,7 +123,10 @@ fn measure(size: Size) -> Result<Figures> {
     let lab = Lab::build(&plan)?;
     let servers: Vec<RealServer> =
         (1..=size.servers).map(|number| RealServer::start(&lab, number)).collect::<Result<_>>()?;
-    servers.iter().try_for_each(RealServer::hold_vips)?;
+    for server in &servers {
+        server.hold_vips()?;
+        server.netns().run("nft", &[ALL_PORTS])?;
+    }
     plan.definition.more = services(size, &servers);
     lab.hosts().iter().try_for_each(|host| host.write_definition(&plan.definition))?;
     lab.start_responders()?;
@@ -154,13 +159,14 @@ fn measure(size: Size) -> Result<Figures> {
     let death = step(&|| lab.host(3).power_off(), &[1, 2])?;
 
     let results = clients.stop()?;
+    let logs = lab.hosts().iter().map(|host| logged_since(host, 0)).collect::<Result<Vec<_>>>()?;
+    let accused = logs.iter().flatten().find(|line| line.contains("it accepts no connection"));
+    ensure!(accused.is_none(), "a healthy server was taken for ill: {accused:?}");
     let silence = |(from, to)| {
         results.longest_silence(from, to).map(|silence| silence.length.as_millis()).context("no clients")
     };
     let mut signs = Signs::default();
-    for host in lab.hosts() {
-        logged_since(host, 0)?.iter().for_each(|line| signs.note(line));
-    }
+    logs.iter().flatten().for_each(|line| signs.note(line));
     Ok(Figures {
         size,
         start_ms,
