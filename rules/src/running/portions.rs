@@ -5,7 +5,7 @@
 
 use super::AT_ONCE;
 use crate::{
-    model::{Edit, KeyType, Ruleset},
+    model::{Edit, KeyType, Ruleset, Set},
     netlink::{Error, Home, Netfilter},
     wanted::{SLICES, kind_and_service},
 };
@@ -14,22 +14,24 @@ impl Netfilter {
     /// Like [`install`](Self::install). Where none of our tables exists, and the maps of slices and of slots are large, these
     /// are filled after the rules stand: a slice that is not in its map yet is dropped.
     pub fn install_in_portions(&mut self, ruleset: &Ruleset) -> Result<(), Error> {
+        let comes_later = |set: &Set| matches!(set.key, KeyType::Slice { .. });
+        let sets = ruleset.tables.iter().flat_map(|table| &table.sets);
+        let sizes = sets.filter(|set| comes_later(set)).map(|set| set.elements.len());
+        if sizes.clone().sum::<usize>() <= AT_ONCE || self.exists()? {
+            return self.install(ruleset);
+        }
         let mut bare = ruleset.clone();
         let mut maps = Vec::new();
         for (table, whole) in bare.tables.iter_mut().zip(&ruleset.tables) {
-            for map in table.sets.iter_mut().filter(|set| matches!(set.key, KeyType::Slice { .. })) {
+            for map in table.sets.iter_mut().filter(|set| comes_later(set)) {
                 let (set, key, into) = (map.name.clone(), map.key, std::mem::take(&mut map.elements));
                 maps.push((Home::from(whole), [Edit { set, key, flush: false, out: Vec::new(), into }]));
             }
         }
-        let size = |(_, [edit]): &(Home<'_>, [Edit; 1])| edit.into.len();
-        if maps.iter().map(size).sum::<usize>() <= AT_ONCE || self.exists()? {
-            return self.install(ruleset);
-        }
         self.replace(&bare)?;
         // The slices come last: accepted packets need all other maps.
         maps.sort_by_key(|(_, [edit])| kind_and_service(&edit.set).0 == SLICES);
-        let largest = maps.iter().map(size).max().unwrap_or(1);
+        let largest = sizes.max().unwrap_or(1);
         for portion in maps.chunks((AT_ONCE / largest).max(1)) {
             let edits: Vec<_> = portion.iter().map(|(home, edit)| (*home, &edit[..])).collect();
             self.edit("install the ruleset", &edits, &[])?;

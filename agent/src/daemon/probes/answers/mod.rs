@@ -15,7 +15,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use onemac_core::findings::{Fault, Findings, Stranger};
-use onemac_core::node::{Input, Node};
+use onemac_core::node::{Input, LARGE, Node};
 use onemac_core::report::HostState;
 use onemac_core::sight::{IpVersion, PerVersion};
 use onemac_core::time::Time;
@@ -235,7 +235,7 @@ impl Answers {
         let vips = &here.context.definition.vips;
         let first = versions(vips).first().copied();
         // Every host reads the questions of all that start together.
-        let joining = JOINING * (here.context.definition.hosts.len().div_ceil(16) as u32).min(3);
+        let joining = JOINING * (here.context.definition.hosts.len().div_ceil(LARGE) as u32).min(3);
         for vip in vips.iter().take(ADDRESSES_MAX) {
             let version = version_of(vip);
             let Some((asker, owner)) = asker(here, version) else { continue };
