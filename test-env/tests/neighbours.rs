@@ -127,6 +127,12 @@ fn shared_and_healed(link: &str) -> Result<()> {
 #[test]
 fn hosts_answer_for_their_own_address_with_their_own_mac_only() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
+    // Agents ping the neighbours that they know. The neighbour's kernel would ask for the host before it replies, and the answer
+    // to that would count as a second one.
+    for host in lab.hosts() {
+        let (v4, mac) = (host.v4(), host.mac());
+        lab.neighbour().ip(&format!("neigh replace {v4} lladdr {mac} nud permanent dev eth0"))?;
+    }
     lab.start_agents()?;
     lab.wait_settled()?;
     let tap = Capture::start(lab.neighbour(), "eth0")?;
