@@ -74,7 +74,8 @@ fn damaged_messages_between_agents() {
 #[test]
 fn damaged_probes() {
     let keys = secrets().keys();
-    let probe = Probe { host: "a".into(), incarnation: 7, sent_ms: 1 << 40, v6: true }.sign(&keys);
+    let probe =
+        Probe { host: "a".into(), incarnation: 7, sent_ms: 1 << 40, v6: true, number: Some(9) }.sign(&keys);
     damage::hand("delivery probes", &Samples::of([probe]), |bytes| {
         let _ = Probe::verify(bytes, &keys);
     });

@@ -7,6 +7,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
 use onemac_test_env::dns::Prober;
 use onemac_test_env::{Host, Lab, Plan, Surroundings, Way, What, addr, owned_slices, warns_of};
 
@@ -215,6 +216,23 @@ fn every_host_names_the_one_that_loses_a_part_of_its_frames() -> Result<()> {
     let port = "table bridge port { chain forward { type filter hook forward priority 0; iifname h2 meta length > 1450 drop; }; }";
     lab.switch().netns().run("nft", &[port])?;
     wait_all_warn(&lab, &["a part of what h2 sends gets lost"])
+}
+
+/// An agent on a busy machine sends its probes late. That is no reason to look at a cable.
+#[test]
+fn nobody_takes_an_agent_that_pauses_for_a_bad_cable() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(3).lease("10s"))?;
+    for _ in 0..5 {
+        lab.host(2).signal_agent(Signal::SIGSTOP)?;
+        sleep(EVERY * 9);
+        lab.host(2).signal_agent(Signal::SIGCONT)?;
+        sleep(EVERY * 3);
+    }
+    for host in lab.hosts() {
+        let problems = &host.status()?["problems"];
+        ensure!(!problems.to_string().contains("gets lost"), "{problems}");
+    }
+    Ok(())
 }
 
 /// IPv4 is served as before, also by agents that start so.

@@ -35,12 +35,16 @@ pub struct Probe {
     pub sent_ms: u64,
     /// Whether the probe went to an IPv6 address.
     pub v6: bool,
+    /// Number of the probe in its agent's run, from 1, for each IP version. It follows the other fields, where earlier releases
+    /// ignore it; their own probes have none.
+    #[serde(skip)]
+    pub number: Option<u32>,
 }
 
 impl Probe {
     /// Returns the probe as bytes, authenticated under each secret.
     pub fn sign(&self, keys: &[Key]) -> Vec<u8> {
-        let content = postcard::to_extend(self, Vec::new()).unwrap_or_default();
+        let content = postcard::to_extend(&(self, self.number), Vec::new()).unwrap_or_default();
         let mut bytes = vec![keys.len() as u8];
         for key in keys {
             bytes.extend_from_slice(&authentication(key, &content));
@@ -58,7 +62,8 @@ impl Probe {
             let expected = authentication(key, content);
             found.iter().any(|&found| is_authentic(expected, found))
         };
-        keys.iter().any(made_with).then(|| postcard::from_bytes(content).ok())?
+        let (probe, rest) = keys.iter().any(made_with).then(|| postcard::take_from_bytes(content).ok())??;
+        Some(Probe { number: postcard::from_bytes(rest).unwrap_or_default(), ..probe })
     }
 }
 
@@ -139,7 +144,16 @@ mod tests {
     }
 
     fn probe() -> Probe {
-        Probe { host: "h1".into(), incarnation: 7, sent_ms: 1234, v6: false }
+        Probe { host: "h1".into(), incarnation: 7, sent_ms: 1234, v6: false, number: Some(300) }
+    }
+
+    #[test]
+    fn probes_with_a_number_and_without_one_are_read_on_both_sides() {
+        let earlier = ("h1", 7u64, 1234u64, false);
+        let content = postcard::to_extend(&earlier, Vec::new()).unwrap();
+        let signed = [&[1], &authentication(&key(1), &content)[..], &content].concat();
+        assert_eq!(Probe::verify(&signed, &[key(1)]), Some(Probe { number: None, ..probe() }));
+        assert_eq!(postcard::from_bytes(&probe().sign(&[])[1..]), Ok(earlier));
     }
 
     #[test]

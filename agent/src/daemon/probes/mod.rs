@@ -192,6 +192,7 @@ impl Probes {
                 incarnation: node.incarnation(),
                 sent_ms: now.0 / 1_000_000,
                 v6: to.is_ipv6(),
+                number: Some(self.rounds),
             };
             let macs = (path.mac, context.definition.mac.octets());
             let frame = probe::frame(macs, from, *to, *port, &probe.sign(&context.secrets.keys()));

@@ -35,6 +35,18 @@ struct Last {
     at: Time,
     incarnation: u64,
     sent_ms: u64,
+    number: Option<u32>,
+}
+
+impl Last {
+    /// Returns how many probes were sent between this one and `next`, if their numbers tell. The time alone does not: an agent
+    /// that is busy or restarts sends none.
+    fn sent_before(&self, next: &Probe) -> Option<u64> {
+        let (last, next) = (self.number?, next.number?);
+        // A restarted agent counts anew.
+        let last = if next > last { last } else { 0 };
+        Some((next - last).saturating_sub(1).into())
+    }
 }
 
 #[derive(Debug)]
@@ -149,8 +161,14 @@ impl Seen {
             }
             let interval = self.interval.as_millis() as u64;
             missed = ((went + interval / 2) / interval).saturating_sub(1).min(GAP_MAX);
+            missed = last.sent_before(probe).map_or(missed, |sent| sent.min(missed));
         }
-        *last = Some(Last { at: now, incarnation: probe.incarnation, sent_ms: probe.sent_ms });
+        *last = Some(Last {
+            at: now,
+            incarnation: probe.incarnation,
+            sent_ms: probe.sent_ms,
+            number: probe.number,
+        });
         known.came = (known.came << missed.min(LOST_AT_ONCE)) << 1 | 1;
         known.is_lossy = known.came.count_zeros() > if known.is_lossy { LOST_STILL } else { LOST };
         let together = self.together.of_mut(version);
@@ -221,7 +239,7 @@ mod tests {
     }
 
     fn probe(host: &str, sent_ms: u64) -> Probe {
-        Probe { host: host.into(), incarnation: 7, sent_ms, v6: false }
+        Probe { host: host.into(), incarnation: 7, sent_ms, v6: false, number: None }
     }
 
     fn three_hosts() -> Seen {
@@ -314,6 +332,23 @@ mod tests {
         assert_eq!(run(1..50, &["b"]), Some(Loss::From(vec!["b".into()])));
         assert_eq!(run(50..100, &["b", "c"]), Some(Loss::Here));
         assert_eq!(run(100..150, &[]), None);
+    }
+
+    #[test]
+    fn probes_that_were_not_sent_are_not_lost() {
+        // Every third interval brings a probe, with these numbers.
+        let loss = |number: fn(u32) -> Option<u32>| {
+            let mut seen = three_hosts();
+            for n in 1..50 {
+                let ms = u64::from(n) * 3 * seen.interval.as_millis() as u64;
+                assert!(seen.take(at(ms), &Probe { number: number(n), ..probe("b", ms) }, Some(7)));
+            }
+            (seen.loss().is_some(), seen.together.v4.too_few)
+        };
+        assert_eq!(loss(Some), (false, false), "a slow agent");
+        assert_eq!(loss(|n| Some(n % 2 + 1)), (false, false), "an agent that restarts again and again");
+        assert_eq!(loss(|n| Some(n * 3)), (true, true), "two of three are lost");
+        assert_eq!(loss(|_| None), (true, true), "an earlier release");
     }
 
     #[test]
