@@ -242,7 +242,7 @@ fn agents_that_start_and_end_at_the_same_moment_restore_everything() -> Result<(
         ensure!(rules.lines().count() == 5 && rules.contains("lookup local"), "{rules}");
         host.signal_agent(Signal::SIGTERM)?;
         stop(agent)?;
-        ensure!(host.wait_agent_exit(PATIENCE)?.success());
+        ensure!(host.wait_agent_exit(PATIENCE)?.success(), "{}", host.agent_log(20));
         ensure_restored(host, &before)?;
     }
     Ok(())

@@ -8,12 +8,13 @@ use futures_util::TryStreamExt;
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteScope, RouteType};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
+use nix::errno::Errno;
 use onemac_rules::{CHECKS_GROUP, HERE, MacAddr};
 use rtnetlink::IpVersion;
 
 use super::link::{Links, ServiceDevice};
 use super::lock::Lock;
-use super::rtnl::{self, OURS, attribute, family, netlink_failure, route_to};
+use super::rtnl::{self, OURS, attribute, errno, family, netlink_failure, route_to};
 use crate::failure::{Failure, Result};
 use crate::instance::{has_others, names};
 
@@ -81,7 +82,11 @@ impl Links {
                 let Some((vip, device)) = is_ours(&route).filter(|(vip, _)| !kept.contains(vip)) else {
                     continue;
                 };
-                self.handle().route().del(route).execute().await.map_err(failure)?;
+                match self.handle().route().del(route).execute().await {
+                    // Another instance that ends at the same moment has removed it.
+                    Err(error) if errno(&error) == Errno::ESRCH => {}
+                    removed => removed.map_err(failure)?,
+                }
                 let mut neighbour = NeighbourMessage::default();
                 (neighbour.header.family, neighbour.header.ifindex) = (family(is_ipv4), device);
                 neighbour.attributes.push(NeighbourAttribute::Destination(vip.into()));
