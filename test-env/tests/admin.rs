@@ -14,6 +14,8 @@ use serde_json::Value;
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Longest unplanned gap: detection, and a host that begins anew.
 const GAP: Duration = Duration::from_secs(5);
+/// Lease for tests of a restart, which must end within it: on a busy machine an unoptimised agent starts in a second.
+const OUTLASTS_A_START: &str = "3s";
 
 fn ask(lab: &Lab) -> Result<Watch> {
     Prober::new(lab.clients(), 40, 0).watch(Duration::from_millis(200))
@@ -26,7 +28,11 @@ fn crowd(lab: &Lab) -> Result<Crowd> {
 
 /// Starts a cluster with a nameserver and an echo server on each host.
 fn serving(hosts: u8) -> Result<Lab> {
-    let lab = Lab::build(&Plan::hosts(hosts))?;
+    serving_by(&Plan::hosts(hosts))
+}
+
+fn serving_by(plan: &Plan) -> Result<Lab> {
+    let lab = Lab::build(plan)?;
     lab.start_nameservers()?;
     lab.start_echoes()?;
     lab.start_agents()?;
@@ -228,7 +234,7 @@ fn a_definition_by_which_nobody_would_serve_is_refused_and_taken_back() -> Resul
 /// The machine gets the name of another host of the definition, by a slip.
 #[test]
 fn a_renamed_machine_goes_on_as_the_host_that_it_was() -> Result<()> {
-    let lab = serving(2)?;
+    let lab = serving_by(&Plan::hosts(2).lease(OUTLASTS_A_START))?;
     let host = lab.host(2);
     ensure!(host.stop_agent()?.success());
     host.start_agent_in(Surroundings { by_machine_name: true, ..Surroundings::default() })?;
@@ -309,7 +315,7 @@ fn two_operators_drain_both_hosts_at_once_and_a_reload_leaves_a_drained_one() ->
 /// `metrics` and `on_event` concern one host alone: hosts that differ in them serve together, and take what concerns all.
 #[test]
 fn hosts_differ_in_their_own_keys() -> Result<()> {
-    let lab = Lab::build(&Plan::hosts(3))?;
+    let lab = Lab::build(&Plan::hosts(3).lease(OUTLASTS_A_START))?;
     lab.start_nameservers()?;
     let own = "metrics: { listen: \"127.0.0.1:9946\" }\n";
     let write = |host: &Host, own: &str, weight: u32| {
