@@ -118,9 +118,9 @@ fn a_cluster_that_starts_waits_for_the_one_that_has_its_address() -> Result<()> 
         Ok(true)
     })?;
     sleep(Duration::from_secs(3));
-    ensure!(
-        new.iter().all(|host| host.status().and_then(|s| owned_slices(&s)).is_ok_and(|owned| owned == 0))
-    );
+    for host in new {
+        ensure!(owned_slices(&host.status()?)? == 0, "{}", lab.report());
+    }
     let log = watch.stop()?;
     log.ensure_never_twice("while two clusters have the address")?;
     ensure!(log.lost() * 100 <= log.queries(), "{} of {} queries were lost", log.lost(), log.queries());

@@ -116,7 +116,11 @@ pub fn moves(
         look(&row).inspect_err(|_| eprintln!("{}", lab.report()))?;
     }
     newcomers.stop()?;
-    crowd.close()
+    let report = crowd.close()?;
+    if report.alive > 0 {
+        eprintln!("{}", lab.report());
+    }
+    Ok(report)
 }
 
 /// Starts the servers and the agents of a lab, then this traffic, and lets it run for a moment.
