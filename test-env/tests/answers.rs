@@ -130,6 +130,31 @@ fn a_cluster_that_starts_waits_for_the_one_that_has_its_address() -> Result<()> 
     beside.wait_served("the new cluster, once the old one has gone", new)
 }
 
+/// A host that serves alone sends no answers unasked, so none wait in the socket of the agent that stood still.
+#[test]
+fn an_agent_that_stood_still_goes_on_waiting_for_the_one_that_has_its_address() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(2).lease("3s"))?;
+    let (old, new) = (lab.host(1), lab.host(2));
+    for (host, cluster) in [(old, "cluster: old"), (new, "cluster: new")] {
+        let mut alone = lab.definition().clone();
+        alone.hosts.retain(|member| member.name == host.name());
+        fs::write(host.definition_path(), alone.to_string().replace("cluster: lab", cluster))?;
+    }
+    new.write_secret(OTHER_SECRET, 0o600)?;
+    old.start_agent()?;
+    lab.wait_until("the old one serves", PATIENCE, || Ok(owned_slices(&old.status()?)? > 0))?;
+    new.start_agent()?;
+    lab.wait_until("the new one waits", PATIENCE, || Ok(warns_of(&new.status()?, "waits as long as")))?;
+    for _ in 0..3 {
+        new.signal_agent(Signal::SIGSTOP)?;
+        sleep(EVERY * 12);
+        new.signal_agent(Signal::SIGCONT)?;
+        sleep(EVERY * 5);
+        ensure!(new.status()?["state"] == "joining", "{}", new.agent_log(20));
+    }
+    Ok(())
+}
+
 fn wait_all_warn(lab: &Lab, words: &[&str]) -> Result<()> {
     let told = lab.wait_until(&format!("all hosts warn of {words:?}"), PATIENCE, || {
         for host in lab.hosts() {

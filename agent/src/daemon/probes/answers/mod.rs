@@ -123,6 +123,8 @@ impl Answers {
         }
         if stood || !is_open {
             self.forgive(now);
+            // This host has not asked meanwhile, so the machine for which it waits has not fallen silent.
+            self.holder = self.told.1.map(|mac| (now, mac)).or(self.holder);
         }
         let serving = serving(here);
         self.ask_for_addresses(here, &serving, &wire);
