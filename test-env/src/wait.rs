@@ -8,6 +8,8 @@ use anyhow::{Result, anyhow};
 
 /// Pause between two checks. Short beside every timing under test, long beside one check.
 const STEP: Duration = Duration::from_millis(25);
+/// In a long wait the pause grows to a twentieth of the time waited, up to this: most checks start programs.
+const STEP_MAX: Duration = Duration::from_millis(100);
 
 /// An error after which a condition can never come true; [`poll_until`] gives up at once.
 #[derive(Debug)]
@@ -38,7 +40,7 @@ pub fn poll_until(limit: Duration, mut condition: impl FnMut() -> Result<bool>) 
                 look.err().map(|error| format!("; the last look failed: {error:#}")).unwrap_or_default();
             return Err(anyhow!("not within {:?}{last}", start.elapsed().min(limit)));
         }
-        thread::sleep(STEP);
+        thread::sleep((start.elapsed() / 20).clamp(STEP, STEP_MAX));
     }
 }
 
