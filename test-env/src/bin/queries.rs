@@ -26,6 +26,9 @@ struct Options {
     /// Each rate once, for a second.
     #[arg(long)]
     quick: bool,
+    /// With `track: never`, so without conntrack.
+    #[arg(long)]
+    untracked: bool,
     /// Figures as JSON.
     #[arg(long)]
     json: bool,
@@ -46,7 +49,11 @@ fn main() -> Result<()> {
     let _line = progress::show();
     let span = Duration::from_secs(if options.quick { 1 } else { 3 });
     // One host for all measurements: two that are built alike differ by up to a twentieth.
-    let lab = Lab::build(&Plan::hosts(1))?;
+    let mut plan = Plan::hosts(1);
+    if options.untracked {
+        plan.definition.more = "services: [{ name: default, track: never }]\n".into();
+    }
+    let lab = Lab::build(&plan)?;
     let host = lab.host(1);
     let servers = [("shared", (addr::VIP4, addr::VIP6)), ("own", (host.v4(), host.v6()))];
     let all: Vec<IpAddr> = servers.iter().flat_map(|(_, (v4, v6))| [(*v4).into(), (*v6).into()]).collect();
