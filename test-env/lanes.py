@@ -16,7 +16,7 @@ from dataclasses import dataclass
 ALONE = {"connections", "lease", "stalls"}
 # Programs there with labs that load a processor. They share one lane.
 LOADS = {"health", "observers", "secret", "soak", "track"}
-# Its tests have a clock of their own, so they take only the processor time that the labs leave.
+# Its tests have a clock of their own. With more lanes than processors they take the processor time that the labs leave.
 SIMULATOR = "test-env/simulator"
 LABS = "test-env"
 
@@ -82,6 +82,8 @@ def main(lanes):
     found = sorted(programs(), key=Program.count, reverse=True)
     alone, loads = labs_named(found, ALONE), labs_named(found, LOADS)
     simulator = [program for program in found if program.package == SIMULATOR]
+    if lanes <= os.cpu_count():
+        alone, simulator = alone + simulator, []
     failed = in_turn(alone, threads=2)
     with ThreadPoolExecutor(lanes) as labs, ThreadPoolExecutor(1) as idle:
         jobs = [idle.submit(in_turn, simulator, before=["chrt", "--idle", "0"], threads=os.cpu_count())]
