@@ -8,17 +8,21 @@ use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use nix::libc;
 use nix::net::if_::if_nametoindex;
 use onemac_rules::{MacAddr, Wanted};
 
-use super::discovery::{announcement, answer, question};
+use super::discovery::{ADVERTISEMENT, ICMPV6, announcement, answer, question};
 use super::packet::PacketSocket;
+use super::packet_filter::{is, load, take};
 use crate::failure::{Failure, Result};
 
 /// Probes for each address, and wait for answers to each. An answer takes a fraction of a millisecond on a wire; one probe may be
 /// lost.
 const PROBES: u32 = 2;
 const WAIT: Duration = Duration::from_millis(150);
+/// Bytes read of a frame.
+const LENGTH: usize = 2048;
 
 /// Fails if a machine outside the cluster answers for one of the shared addresses. Returns the MAC address of a machine that
 /// answers with the cluster MAC.
@@ -74,9 +78,7 @@ pub async fn announce(wanted: Wanted) -> Result<()> {
 
 /// Sends the probes and collects the answers; blocks meanwhile.
 fn ask(wanted: &Wanted) -> io::Result<Holders> {
-    let index = if_nametoindex(wanted.device.as_str())?;
-    // All protocols: one socket receives the answers for both families.
-    let socket = PacketSocket::open(index, nix::libc::ETH_P_ALL as u16)?;
+    let socket = open(if_nametoindex(wanted.device.as_str())?)?;
     let mut found = Holders::default();
     for _ in 0..PROBES {
         for vip in &wanted.vips {
@@ -87,9 +89,27 @@ fn ask(wanted: &Wanted) -> io::Result<Holders> {
     Ok(found)
 }
 
+/// Opens a socket for ARP and neighbour advertisements. Clients' frames must not reach it: they would crowd the answers out, and
+/// each would wake the reader.
+fn open(index: u32) -> io::Result<PacketSocket> {
+    let program = [
+        load(2, 12),
+        is(libc::ETH_P_ARP as u32, 5, 0),
+        is(libc::ETH_P_IPV6 as u32, 0, 5),
+        load(1, 20),
+        is(ICMPV6, 0, 3),
+        load(1, 54),
+        is(ADVERTISEMENT, 0, 1),
+        take(LENGTH as u32),
+        take(0),
+    ];
+    // All protocols: such a socket receives frames before this host's own rules.
+    PacketSocket::open_for(index, libc::ETH_P_ALL as u16, &program)
+}
+
 fn listen(socket: &PacketSocket, wanted: &Wanted, found: &mut Holders) -> io::Result<()> {
     let until = Instant::now() + WAIT;
-    let mut buffer = vec![0u8; 2048];
+    let mut buffer = [0; LENGTH];
     loop {
         let left = until.saturating_duration_since(Instant::now());
         if left.is_zero() {
@@ -104,5 +124,45 @@ fn listen(socket: &PacketSocket, wanted: &Wanted, found: &mut Holders) -> io::Re
             Some((vip, mac)) => drop(found.others.insert(vip, mac)),
             None => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use onemac_testkit::command::run;
+    use onemac_testkit::{Netns, frames};
+
+    use super::super::discovery::reply;
+    use super::*;
+
+    /// A reader that comes late finds only what had room in the socket.
+    #[test]
+    fn clients_do_not_crowd_out_the_answer_of_another_machine() {
+        let (other, asker) = (MacAddr([2, 0, 0, 0, 0, 9]), MacAddr([2, 0, 0, 0, 0, 1]));
+        let answers_behind_clients = || {
+            run("ip", &["link", "add", "near", "up", "type", "veth", "peer", "name", "far"])?;
+            run("ip", &["link", "set", "far", "up"])?;
+            let (near, far) =
+                (open(if_nametoindex("near")?)?, PacketSocket::open(if_nametoindex("far")?, 0)?);
+            for (client, vip) in
+                [("198.51.100.7:4000", "192.0.2.53:53"), ("[2001:db8:1::7]:4000", "[2001:db8::53]:53")]
+            {
+                let (client, vip): (SocketAddr, SocketAddr) = (client.parse()?, vip.parse()?);
+                let query =
+                    frames::ethernet_ip(asker.0, other.0, &frames::udp_packet(client, vip, &[0; 1000]));
+                (0..5000).try_for_each(|_| far.send(&query))?;
+                far.send(&reply(other, (vip.ip(), other), (asker, client.ip())).unwrap())?;
+                let mut frame = [0; LENGTH];
+                let next = || {
+                    let length = near.receive(&mut frame, Duration::from_secs(5)).unwrap()?;
+                    Some(answer(&frame[..length]))
+                };
+                assert_eq!(std::iter::from_fn(next).flatten().next(), Some((vip.ip(), other)));
+            }
+            Ok(())
+        };
+        Netns::new().unwrap().within(answers_behind_clients).unwrap();
     }
 }

@@ -335,9 +335,9 @@ fn answers_of_neighbours() -> [SockFilter; 12] {
         take(256),
         is(libc::ETH_P_IPV6 as u32, 0, 5),
         load(1, 20),
-        is(58, 0, 3),
+        is(discovery::ICMPV6, 0, 3),
         load(1, 54),
-        is(136, 0, 1),
+        is(discovery::ADVERTISEMENT, 0, 1),
         take(256),
         take(0),
     ]

@@ -4,6 +4,7 @@ use std::io;
 
 use nix::libc;
 
+use crate::kernel::discovery::{ADVERTISEMENT, ICMPV6};
 use crate::kernel::packet::PacketSocket;
 use crate::kernel::packet_filter::{is, load, take};
 
@@ -11,8 +12,6 @@ use crate::kernel::packet_filter::{is, load, take};
 const READ_MAX: usize = 256;
 /// Bytes read of a frame: an advertisement with its options.
 const LENGTH: usize = 128;
-const ICMPV6: u32 = 58;
-const ADVERTISEMENT: u32 = 136;
 const SOLICITATION: u32 = 135;
 const REQUEST: u32 = 1;
 const REPLY: u32 = 2;
