@@ -1,5 +1,5 @@
 //! Cost of the agent for a nameserver: the rate of its queries at the shared address and at the host's own, with an agent and
-//! without one.
+//! without one. Conntrack alone is measured too, since an agent that follows connections switches it on for the whole host.
 //!
 //! Run by hand through `test-env/bench/queries`; no test judges a rate.
 
@@ -42,7 +42,20 @@ struct Rates {
     with_agent: f64,
     /// The median of the rounds' ratios.
     ratio: f64,
+    /// The same with conntrack in the place of the agent.
+    ratio_of_conntrack: f64,
 }
+
+/// Addition to the host during a measurement.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum With {
+    Nothing,
+    Conntrack,
+    Agent,
+}
+
+/// Rules that switch conntrack on, and that no packet passes.
+const CONNTRACK: &str = "table inet control { chain unused { ct state new; }; }";
 
 fn main() -> Result<()> {
     let options = Options::parse();
@@ -59,29 +72,38 @@ fn main() -> Result<()> {
     let all: Vec<IpAddr> = servers.iter().flat_map(|(_, (v4, v6))| [(*v4).into(), (*v6).into()]).collect();
     host.start_nameserver_at(&all)?;
     addresses(&lab, "add", "nodad")?;
-    // Rates by address, without an agent and with one.
-    let mut rates = [const { [const { Vec::new() }; 2] }; 2];
+    let mut order = [With::Conntrack, With::Nothing, With::Agent];
+    // Rates by address and by `With`.
+    let mut rates = [const { [const { Vec::new() }; 3] }; 2];
     for run in 0..options.runs.into() {
         progress::part("round", run + 1, options.runs.into());
-        // Each round begins with the setting with which the last one ended.
-        for with_agent in if run % 2 == 0 { [false, true] } else { [true, false] } {
-            serve(&lab, with_agent)?;
+        for with in order {
+            serve(&lab, with == With::Agent)?;
+            let control = |rules| (with == With::Conntrack).then(|| host.netns().run("nft", &[rules]));
+            control(CONNTRACK).transpose()?;
             for ((_, addresses), rates) in servers.iter().zip(&mut rates) {
-                rates[usize::from(with_agent)].push(rate(&lab, *addresses, span)?);
+                rates[with as usize].push(rate(&lab, *addresses, span)?);
             }
+            control("delete table inet control").transpose()?;
         }
+        // Each round begins with the setting with which the last one ended.
+        order.reverse();
     }
-    for ((address, _), [without, with]) in servers.iter().zip(rates) {
-        let ratio = median(with.iter().zip(&without).map(|(with, without)| with / without).collect());
-        let rates = Rates { address, without_agent: median(without), with_agent: median(with), ratio };
+    for ((address, _), [without, tracked, with]) in servers.iter().zip(rates) {
+        let ratio_of =
+            |rates: &[f64]| median(rates.iter().zip(&without).map(|(rate, bare)| rate / bare).collect());
+        let (ratio, ratio_of_conntrack) = (ratio_of(&with), ratio_of(&tracked));
+        let (without_agent, with_agent) = (median(without), median(with));
+        let rates = Rates { address, without_agent, with_agent, ratio, ratio_of_conntrack };
         match options.json {
             true => say!("{}", serde_json::to_string(&rates)?),
             false => say!(
-                "{:<8} {:>7.0} queries a second without an agent, {:>7.0} with one: {:.3}",
+                "{:<8} {:>7.0} queries a second without an agent, {:>7.0} with one: {:.3}; with conntrack alone {:.3}",
                 rates.address,
                 rates.without_agent,
                 rates.with_agent,
-                rates.ratio
+                rates.ratio,
+                rates.ratio_of_conntrack
             ),
         }
     }
