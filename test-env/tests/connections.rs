@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::dns::Counts;
+use onemac_test_env::machine::undisturbed;
 use onemac_test_env::moves::{Kind, Move, Script};
 use onemac_test_env::tcp::trial::{self, Death, Traffic};
 use onemac_test_env::tcp::{Crowd, Load};
@@ -26,12 +27,12 @@ fn patient(hosts: u8) -> Plan {
 
 #[test]
 fn moves_break_no_connection_and_turn_nobody_away() -> Result<()> {
-    moves(&patient(4), 12)
+    undisturbed(|| moves(&patient(4), 12))
 }
 
 #[test]
 fn nor_do_they_where_the_cluster_mac_is_a_groups() -> Result<()> {
-    addr::GROUP_MODES.into_iter().try_for_each(|link| moves(&patient(4).link(link), 4))
+    addr::GROUP_MODES.into_iter().try_for_each(|link| undisturbed(|| moves(&patient(4).link(link), 4)))
 }
 
 fn moves(plan: &Plan, count: usize) -> Result<()> {

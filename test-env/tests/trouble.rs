@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::dns::Prober;
+use onemac_test_env::machine::undisturbed;
 use onemac_test_env::{Delay, Lab, Plan, SlowCable, Way, What, owned_slices, warns_of};
 
 const EVERY: Duration = Duration::from_millis(100);
@@ -143,18 +144,19 @@ fn slow(into: Delay, out: Delay, words: &[&str]) -> Result<()> {
 #[test]
 fn a_host_that_is_late_in_each_direction_is_named() -> Result<()> {
     let late = Delay { late: Duration::from_millis(1125), ..Delay::default() };
-    slow(late, late, &["h2 answers", "ms late"])
+    undisturbed(|| slow(late, late, &["h2 answers", "ms late"]))
 }
 
 #[test]
 fn a_host_that_gets_its_frames_in_bursts_costs_the_others_nothing() -> Result<()> {
-    slow(Delay { burst: Duration::from_millis(3750), ..Delay::default() }, Delay::default(), &["h2"])
+    let bursts = Delay { burst: Duration::from_millis(3750), ..Delay::default() };
+    undisturbed(|| slow(bursts, Delay::default(), &["h2"]))
 }
 
 #[test]
 fn a_host_whose_frames_overtake_each_other_costs_the_others_nothing() -> Result<()> {
     let jitter = Delay { jitter: Duration::from_millis(1500), ..Delay::default() };
-    slow(jitter, jitter, &[])
+    undisturbed(|| slow(jitter, jitter, &[]))
 }
 
 #[test]
