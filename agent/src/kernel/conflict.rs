@@ -12,9 +12,9 @@ use nix::libc;
 use nix::net::if_::if_nametoindex;
 use onemac_rules::{MacAddr, Wanted};
 
-use super::discovery::{ADVERTISEMENT, ICMPV6, announcement, answer, question};
+use super::discovery::{announcement, answer, question};
 use super::packet::PacketSocket;
-use super::packet_filter::{is, load, take};
+use super::packet_filter::{ADVERTISEMENT, arp_or_icmpv6};
 use crate::failure::{Failure, Result};
 
 /// Probes for each address, and wait for answers to each. An answer takes a fraction of a millisecond on a wire; one probe may be
@@ -92,17 +92,7 @@ fn ask(wanted: &Wanted) -> io::Result<Holders> {
 /// Opens a socket for ARP and neighbour advertisements. Clients' frames must not reach it: they would crowd the answers out, and
 /// each would wake the reader.
 fn open(index: u32) -> io::Result<PacketSocket> {
-    let program = [
-        load(2, 12),
-        is(libc::ETH_P_ARP as u32, 5, 0),
-        is(libc::ETH_P_IPV6 as u32, 0, 5),
-        load(1, 20),
-        is(ICMPV6, 0, 3),
-        load(1, 54),
-        is(ADVERTISEMENT, 0, 1),
-        take(LENGTH as u32),
-        take(0),
-    ];
+    let program = arp_or_icmpv6(None, ADVERTISEMENT, LENGTH as u32);
     // All protocols: such a socket receives frames before this host's own rules.
     PacketSocket::open_for(index, libc::ETH_P_ALL as u16, &program)
 }

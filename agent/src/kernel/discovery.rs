@@ -22,9 +22,6 @@ const SOLICITATION: usize = 24;
 /// Types of the options with the link-layer addresses of the source and of the target (RFC 4861, 4.6.1).
 const SOURCE: u8 = 1;
 const TARGET: u8 = 2;
-/// For socket filters: the protocol number of ICMPv6, and its type of a neighbour advertisement.
-pub const ICMPV6: u32 = 58;
-pub const ADVERTISEMENT: u32 = 136;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 /// Multicast group that no machine joins ("onemac").
 const NOBODY: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0x6f6e, 0x656d, 0x6163);

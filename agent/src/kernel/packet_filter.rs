@@ -4,6 +4,31 @@
 use nix::libc;
 use socket2::SockFilter;
 
+/// Operations of ARP.
+pub const REQUEST: u32 = 1;
+pub const REPLY: u32 = 2;
+/// Protocol number of ICMPv6, and its types of neighbour discovery.
+pub const ICMPV6: u32 = 58;
+pub const SOLICITATION: u32 = 135;
+pub const ADVERTISEMENT: u32 = 136;
+
+/// Program that takes `bytes` of ARP frames with this operation, or with any, and of ICMPv6 messages of this type.
+pub fn arp_or_icmpv6(operation: Option<u32>, kind: u32, bytes: u32) -> [SockFilter; 11] {
+    [
+        load(2, 12),
+        is(libc::ETH_P_ARP as u32, 0, 2),
+        load(2, 20),
+        operation.map_or(is(0, 5, 5), |operation| is(operation, 5, 6)),
+        is(libc::ETH_P_IPV6 as u32, 0, 5),
+        load(1, 20),
+        is(ICMPV6, 0, 3),
+        load(1, 54),
+        is(kind, 0, 1),
+        take(bytes),
+        take(0),
+    ]
+}
+
 /// Loads one, two or four bytes.
 pub fn load(bytes: u32, from: u32) -> SockFilter {
     let size = match bytes {

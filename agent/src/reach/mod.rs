@@ -23,7 +23,7 @@ use onemac_decisions::reach::{AGAIN, Answers, LONGEST, QUESTIONS, verdict, windo
 use onemac_rules::MacAddr;
 use parking_lot::Mutex;
 use pnet::packet::util::checksum;
-use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+use socket2::{Domain, Protocol, Socket, Type};
 use tokio::sync::{mpsc, watch};
 
 pub use self::machines::Members;
@@ -31,7 +31,7 @@ use self::machines::{Tables, candidates};
 use crate::failure::Result;
 use crate::kernel::addresses::ip;
 use crate::kernel::packet::PacketSocket;
-use crate::kernel::packet_filter::{is, load, take};
+use crate::kernel::packet_filter::{ADVERTISEMENT, REPLY, arp_or_icmpv6};
 use crate::kernel::{PathState, discovery};
 
 /// Time between the first two surveys; it doubles up to [`SURVEY_EVERY`], since not all hosts are known at first.
@@ -266,8 +266,9 @@ impl Wire {
 
     /// Asks for a machine's MAC address. A failure to send is ignored: that request gets no answer.
     fn ask_for_mac(&mut self, machine: IpAddr) -> io::Result<()> {
+        let answers = arp_or_icmpv6(Some(REPLY), ADVERTISEMENT, 256);
         // A packet socket receives frames before this host's own rules.
-        let open = || PacketSocket::open_for(self.index, libc::ETH_P_ALL as u16, &answers_of_neighbours());
+        let open = || PacketSocket::open_for(self.index, libc::ETH_P_ALL as u16, &answers);
         let frames = self.frames.take().map_or_else(open, Ok)?;
         let _ = discovery::question(MacAddr(self.mac), machine).map(|frame| frames.send(&frame));
         self.frames = Some(frames);
@@ -323,22 +324,4 @@ impl Wire {
     fn is_for_us(&self, frame: &[u8]) -> bool {
         frame.starts_with(&self.mac) || frame.first().is_some_and(|first| *first == 0x33)
     }
-}
-
-/// Socket filter for ARP replies and neighbour advertisements.
-fn answers_of_neighbours() -> [SockFilter; 12] {
-    [
-        load(2, 12),
-        is(libc::ETH_P_ARP as u32, 0, 3),
-        load(2, 20),
-        is(2, 0, 7),
-        take(256),
-        is(libc::ETH_P_IPV6 as u32, 0, 5),
-        load(1, 20),
-        is(discovery::ICMPV6, 0, 3),
-        load(1, 54),
-        is(discovery::ADVERTISEMENT, 0, 1),
-        take(256),
-        take(0),
-    ]
 }

@@ -4,17 +4,15 @@ use std::io;
 
 use nix::libc;
 
-use crate::kernel::discovery::{ADVERTISEMENT, ICMPV6};
 use crate::kernel::packet::PacketSocket;
-use crate::kernel::packet_filter::{is, load, take};
+use crate::kernel::packet_filter::{
+    ADVERTISEMENT, ICMPV6, REPLY, REQUEST, SOLICITATION, arp_or_icmpv6, is, load, take,
+};
 
 /// Limit of frames read in one turn.
 const READ_MAX: usize = 256;
 /// Bytes read of a frame: an advertisement with its options.
 const LENGTH: usize = 128;
-const SOLICITATION: u32 = 135;
-const REQUEST: u32 = 1;
-const REPLY: u32 = 2;
 
 /// Sockets for incoming answers. Packets that the rules drop do not reach them, and cost nothing.
 pub struct Wire {
@@ -52,20 +50,9 @@ impl Wire {
 /// Opens a socket for all incoming questions, including those that the rules drop because they are another host's. It costs time
 /// for each frame.
 pub fn questions(index: u32) -> io::Result<PacketSocket> {
-    let program = [
-        load(4, (libc::SKF_AD_OFF + libc::SKF_AD_VLAN_TAG_PRESENT) as u32),
-        is(0, 0, 9),
-        load(2, 12),
-        is(libc::ETH_P_ARP as u32, 0, 2),
-        load(2, 20),
-        is(REQUEST, 4, 5),
-        load(1, 20),
-        is(ICMPV6, 0, 3),
-        load(1, 54),
-        is(SOLICITATION, 0, 1),
-        take(LENGTH as u32),
-        take(0),
-    ];
+    let untagged = [load(4, (libc::SKF_AD_OFF + libc::SKF_AD_VLAN_TAG_PRESENT) as u32), is(0, 1, 0), take(0)];
+    let questions = arp_or_icmpv6(Some(REQUEST), SOLICITATION, LENGTH as u32);
+    let program: Vec<_> = untagged.into_iter().chain(questions).collect();
     PacketSocket::open_for(index, libc::ETH_P_ALL as u16, &program)
 }
 
