@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used)] // clippy takes only functions marked #[test] for tests
 
-#[path = "../../tests/common/mod.rs"]
+#[path = "../../tests/ruleset/common/mod.rs"]
 mod common;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

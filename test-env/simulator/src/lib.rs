@@ -10,7 +10,7 @@
 //! owner, and clients whose connections died with a host must be told. A run that fails is repeated with as few faults as it
 //! needs ([`shorten`]).
 //!
-//! Not modelled: the content of packets, the kernel's rules (rules/tests/packets.rs has them), the
+//! Not modelled: the content of packets, the kernel's rules (rules/tests/ruleset/packets.rs has them), the
 //! authentication of datagrams, and several machines that share one name.
 
 pub mod check;

@@ -1,0 +1,266 @@
+//! Affinity of each service: exactly one of several hosts takes each packet, the one that our copy of the kernel's hash
+//! predicts. Needs root.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use crate::common::{frame::*, wire::*, *};
+use onemac_rules::{Affinity, MacAddr, Protocol, Service, SliceState, Wanted, netlink::Netfilter, ruleset};
+
+const AFFINITIES: [Affinity; 3] = [Affinity::Client, Affinity::Network, Affinity::ClientPort];
+/// The service with a port, and a port that no service has.
+const PORT_OF_SERVICE: u16 = 53;
+const OTHER_PORT: u16 = 99;
+const HOSTS: u32 = 4;
+const ROUTER4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
+const ROUTER6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, 0, 0, 1);
+
+/// A frame, with the service, the client, and, if it counts, the port that decide about it.
+struct Case {
+    what: &'static str,
+    service: &'static str,
+    client: IpAddr,
+    port: Option<u16>,
+    frame: Vec<u8>,
+}
+
+/// Clients, some of the same network, with a port each.
+fn clients() -> Vec<(Ipv4Addr, Ipv6Addr, u16)> {
+    let client = |n: u8| {
+        let v6 = Ipv6Addr::new(0x2001, 0xdb8, 1, u16::from(n / 2), 0, 0, 0, u16::from(n) * 77 + 1);
+        (Ipv4Addr::new(198, 51, n / 2, n * 31 + 1), v6, 4000 + u16::from(n) * 101)
+    };
+    (0..8).map(client).collect()
+}
+
+/// Every kind of packet of a client.
+fn cases((v4, v6, port): (Ipv4Addr, Ipv6Addr, u16)) -> Vec<Case> {
+    let mut cases = Vec::new();
+    let mut add = |what, service, client: IpAddr, port, packet: Vec<u8>| {
+        let kind = if client.is_ipv4() { ETH_IP } else { ETH_IP6 };
+        cases.push(Case { what, service, client, port, frame: for_cluster(kind, &packet) });
+    };
+    for (service, to) in [("dns", PORT_OF_SERVICE), ("default", OTHER_PORT)] {
+        for protocol in [UDP, TCP] {
+            // The first twenty bytes of TCP are enough: only the rules see them.
+            let there = udp(port, to, &[0; 20]);
+            let back = udp(to, port, &[0; 20]);
+            add("plain", service, v4.into(), Some(port), ip4(v4, VIP4, protocol, 0, &there));
+            add("plain", service, v6.into(), Some(port), ip6(v6, VIP6, protocol, &there));
+            let mut options = ip4(v4, VIP4, protocol, 0, &[&[1, 1, 1, 0][..], &there].concat());
+            options[0] = 0x46;
+            add("options", service, v4.into(), Some(port), options);
+            let behind = [&[protocol, 0, 1, 4, 0, 0, 0, 0], &there[..]].concat();
+            add("another header", service, v6.into(), Some(port), ip6(v6, VIP6, 0, &behind));
+
+            for (what, fragment) in [("first fragment", 0x2000), ("later fragment", 3)] {
+                add(what, "default", v4.into(), None, ip4(v4, VIP4, protocol, fragment, &there));
+                let fragment = [protocol, 0, 0, if fragment == 3 { 24 } else { 1 }, 0, 0, 0, 1];
+                let piece = [&fragment, &there[..]].concat();
+                add(what, "default", v6.into(), None, ip6(v6, VIP6, 44, &piece));
+                // The fragment header behind another one.
+                let piece = [&[44, 0, 1, 4, 0, 0, 0, 0], &piece[..]].concat();
+                add(what, "default", v6.into(), None, ip6(v6, VIP6, 0, &piece));
+            }
+
+            // A packet from the VIP, as a router quotes it.
+            let quoted = ip4(VIP4, v4, protocol, 0, &back[..8]);
+            add("error", service, v4.into(), Some(port), icmp4(ROUTER4, 3, &quoted));
+            let quoted = ip6(VIP6, v6, protocol, &back[..8]);
+            add("error", service, v6.into(), Some(port), icmp6(ROUTER6, 2, &quoted));
+            let quoted = ip4(VIP4, v4, protocol, 0x2000, &back[..8]);
+            add("error about a first fragment", service, v4.into(), Some(port), icmp4(ROUTER4, 3, &quoted));
+            let quoted = ip4(VIP4, v4, protocol, 3, &back[..8]);
+            add("error about a later fragment", "default", v4.into(), None, icmp4(ROUTER4, 3, &quoted));
+        }
+    }
+    let port_less = udp(port, PORT_OF_SERVICE, &[0; 20]);
+    add("another protocol", "default", v4.into(), None, ip4(v4, VIP4, 47, 0, &port_less));
+    add("another protocol", "default", v6.into(), None, ip6(v6, VIP6, 47, &port_less));
+    add("error about ping", "default", v4.into(), None, icmp4(ROUTER4, 3, &ip4(VIP4, v4, ICMP, 0, &[0; 8])));
+    add("error about ping", "default", v6.into(), None, icmp6(ROUTER6, 2, &ip6(VIP6, v6, ICMP6, &[0; 8])));
+    add("ping", "default", v4.into(), None, icmp4(v4, 8, &[0; 40]));
+    add("ping", "default", v6.into(), None, icmp6(v6, 128, &[0; 40]));
+    let question = ethernet(BROADCAST, PROBE_MAC, ETH_ARP, &arp(1, (PROBE_MAC, v4), VIP4));
+    cases.push(Case { what: "ARP", service: "default", client: v4.into(), port: None, frame: question });
+    let question = ip6(v6, GROUP, ICMP6, &neighbour(135, VIP6, 1, PROBE_MAC));
+    let question = ethernet(GROUP_MAC, PROBE_MAC, ETH_IP6, &question);
+    cases.push(Case {
+        what: "solicitation",
+        service: "default",
+        client: v6.into(),
+        port: None,
+        frame: question,
+    });
+    cases
+}
+
+/// The slice as computed in userspace.
+fn slice_of(affinity: Affinity, case: &Case, wanted: &Wanted) -> u32 {
+    affinity.slice_of(case.client, case.port, wanted.slices, wanted.seed)
+}
+
+/// A nameserver and the rest, or, if there is no nameserver, everything.
+fn services_with(dns: Option<Affinity>, rest: Affinity) -> Vec<Service> {
+    let ports = vec![(Protocol::Udp, PORT_OF_SERVICE), (Protocol::Tcp, PORT_OF_SERVICE)];
+    let service =
+        |affinity| Service { ports: Some(ports.clone()), affinity, ..Service::everything("dns", false) };
+    let rest = Service { affinity: rest, ..Service::everything("default", false) };
+    dns.map(service).into_iter().chain([rest]).collect()
+}
+
+/// The same services, each slice in the state that `state` gives for the name of the service.
+fn with_states(services: &[Service], state: impl Fn(&str, u32) -> SliceState) -> Vec<Service> {
+    let all = |service: &Service| Service {
+        slices: (0..64).map(|n| (n, state(&service.name, n))).collect(),
+        ..service.clone()
+    };
+    services.iter().map(all).collect()
+}
+
+/// The host that has a slice: another one for each service, so that a mistaken service is noticed.
+fn host_of(service: &str, slice: u32) -> u32 {
+    (slice + u32::from(service == "dns")) % HOSTS
+}
+
+fn one_host_takes_each(dns: Option<Affinity>, rest: Affinity, vips: &'static [&'static str]) {
+    in_namespace(move || {
+        let services = services_with(dns, rest);
+        let wanted = wanted(vips);
+        let cases = numbered();
+        let mut netfilter = Netfilter::open().unwrap();
+        let mut wire = None;
+        let mut takers = vec![Vec::new(); cases.len()];
+        for host in 0..HOSTS {
+            let own = |service: &str, n| {
+                if host_of(service, n) == host { SliceState::Own } else { SliceState::Foreign }
+            };
+            let wanted = Wanted { services: with_states(&services, own), ..wanted.clone() };
+            netfilter.install(&ruleset(&wanted)).unwrap();
+            let wire = wire.get_or_insert_with(|| Wire::new(&wanted));
+            for n in passed(wire, &cases) {
+                takers[n].push(host);
+            }
+        }
+        for (case, takers) in cases.iter().zip(takers) {
+            let (service, affinity) = match (case.service, dns) {
+                ("dns", Some(affinity)) => ("dns", affinity),
+                _ => ("default", rest),
+            };
+            let expected = host_of(service, slice_of(affinity, case, &wanted));
+            let Case { what, client, port, frame, .. } = case;
+            assert_eq!(
+                takers,
+                [expected],
+                "dns {dns:?}, rest {rest:?}: {what} of {client} {port:?} to {service}: {frame:02x?}"
+            );
+        }
+    });
+}
+
+/// All cases of all clients, the source MAC of each made of its number.
+fn numbered() -> Vec<Case> {
+    let mut cases: Vec<Case> = clients().into_iter().flat_map(cases).collect();
+    for (n, case) in (0u16..).zip(&mut cases) {
+        number(&mut case.frame, n);
+    }
+    cases
+}
+
+fn send_all<'a>(wire: &mut Wire, cases: impl IntoIterator<Item = &'a Case>) {
+    wire.send_all(&frames(cases));
+}
+
+/// The numbers of the frames that get past the rules.
+fn passed(wire: &mut Wire, cases: &[Case]) -> Vec<usize> {
+    wire.passed(&frames(cases))
+}
+
+fn frames<'a>(cases: impl IntoIterator<Item = &'a Case>) -> Vec<&'a [u8]> {
+    cases.into_iter().map(|case| &case.frame[..]).collect()
+}
+
+const BOTH: &[&str] = &["192.0.2.53", "2001:db8::53"];
+
+#[test]
+fn one_host_takes_each_packet_where_there_is_one_service() {
+    AFFINITIES.into_iter().for_each(|rest| one_host_takes_each(None, rest, BOTH));
+}
+
+#[test]
+fn one_host_takes_each_packet_of_two_services() {
+    for (dns, rest) in [
+        (Affinity::Client, Affinity::Client),
+        (Affinity::Network, Affinity::ClientPort),
+        (Affinity::ClientPort, Affinity::Network),
+        (Affinity::ClientPort, Affinity::ClientPort),
+    ] {
+        one_host_takes_each(Some(dns), rest, BOTH);
+    }
+}
+
+/// With several addresses the rules look the address up in place of comparing it.
+#[test]
+fn one_host_takes_each_packet_of_several_addresses() {
+    let vips = &["192.0.2.53", "192.0.2.54", "2001:db8::53", "2001:db8::54"];
+    one_host_takes_each(Some(Affinity::ClientPort), Affinity::Client, vips);
+}
+
+/// Relayed packets go to the new owner of their own slice.
+#[test]
+fn what_is_relayed_goes_to_its_own_slices_new_owner() {
+    const OTHER: MacAddr = MacAddr([0x52, 0x54, 0, 0x12, 0x34, 0x98]);
+    for affinity in AFFINITIES {
+        in_namespace(move || {
+            let to = |slice| if slice % 2 == 0 { PEER } else { OTHER };
+            let services = services_with(Some(affinity), affinity);
+            let services = with_states(&services, |_, n| SliceState::Relaying(to(n)));
+            let wanted = Wanted { services, ..both() };
+            Netfilter::open().unwrap().install(&ruleset(&wanted)).unwrap();
+            let mut wire = Wire::new(&wanted);
+            let counters = format!(
+                "table netdev relayed {{\nchain far {{\ntype filter hook ingress device \"far\" priority 99;\n\
+                 ether daddr {PEER} counter comment \"even\"\nether daddr {OTHER} counter comment \"odd\"\n}}\n}}\n"
+            );
+            nft_load(&counters, &[]).unwrap();
+            let counted = || {
+                let text = run("nft", &["list", "chain", "netdev", "relayed", "far"]);
+                ["even", "odd"].map(|name| -> u64 {
+                    let line = text.lines().find(|l| l.contains(&format!("\"{name}\""))).unwrap();
+                    line.split_once("packets ").unwrap().1.split(' ').next().unwrap().parse().unwrap()
+                })
+            };
+            // Errors and questions stay.
+            let sent_on =
+                |case: &Case| !case.what.contains("error") && !["ARP", "solicitation"].contains(&case.what);
+            let cases: Vec<Case> = numbered().into_iter().filter(sent_on).collect();
+            for odd in [0, 1] {
+                let mut expected = counted();
+                let (ours, _): (Vec<&Case>, Vec<&Case>) =
+                    cases.iter().partition(|case| slice_of(affinity, case, &wanted) % 2 == odd);
+                expected[odd as usize] += ours.len() as u64;
+                send_all(&mut wire, ours);
+                // Relayed frames wait at the far end before this one.
+                wire.send_and_wait(Way::Out, &ethernet(BROADCAST, SENTINEL_MAC, ETH_TEST, &[0; 46]));
+                assert_eq!(counted(), expected, "{affinity:?}, odd {odd}");
+            }
+        });
+    }
+}
+
+/// If another program takes slices out of a service's map, the host is silent for them: `default` does not step in.
+#[test]
+fn a_slice_that_a_service_does_not_have_is_nobodys() {
+    in_namespace(|| {
+        let services = services_with(Some(Affinity::ClientPort), Affinity::Client);
+        let wanted = Wanted { services: with_states(&services, |_, _| SliceState::Own), ..both() };
+        Netfilter::open().unwrap().install(&ruleset(&wanted)).unwrap();
+        let mut wire = Wire::new(&wanted);
+        run("nft", &["flush", "map", "netdev", "onemac", "slices_dns"]);
+        let cases = numbered();
+        let passed = passed(&mut wire, &cases);
+        for (n, case) in cases.iter().enumerate() {
+            let expected = case.service == "default";
+            assert_eq!(passed.contains(&n), expected, "{} to {}", case.what, case.service);
+        }
+    });
+}

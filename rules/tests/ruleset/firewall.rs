@@ -1,0 +1,186 @@
+//! Other programs' firewalls are followed as the kernel follows them. Needs root.
+
+use crate::common::{in_namespace, nft_load, run};
+use onemac_rules::{
+    Protocol,
+    firewall::{Fate, Packet},
+    netlink::Netfilter,
+};
+
+fn from(address: &str) -> Option<std::net::IpAddr> {
+    Some(address.parse().unwrap())
+}
+
+fn packet(protocol: Protocol, port: u16) -> Packet {
+    Packet {
+        is_answer: false,
+        device: (2, "eth0".into()),
+        from: from("198.51.100.7"),
+        to: "192.0.2.53".parse().unwrap(),
+        protocol,
+        port,
+        tracked: true,
+    }
+}
+
+fn fate(packet: &Packet) -> Fate {
+    Netfilter::open().unwrap().firewall().unwrap().fate(packet)
+}
+
+fn dropped_by(chain: &str) -> Fate {
+    Fate::Dropped { by: chain.into() }
+}
+
+#[test]
+fn nft_rules_are_followed() {
+    in_namespace(|| {
+        assert_eq!(fate(&packet(Protocol::Udp, 53)), Fate::Passes, "no firewall at all");
+        nft_load(
+            "table inet filter {
+                set admins { type ipv4_addr; flags interval; elements = { 198.51.100.0/29, 203.0.113.9 } }
+                chain web { tcp dport { 80, 443 } accept; }
+                chain drops { counter drop; }
+                chain input {
+                    type filter hook input priority filter; policy drop;
+                    ct state vmap { established : accept, related : accept, invalid : drop }
+                    iif lo accept
+                    ct status dnat accept
+                    meta l4proto { icmp, ipv6-icmp } accept
+                    iifname \"eth0\" udp dport 53 accept
+                    ip saddr @admins tcp dport 22 accept
+                    iifname \"wg*\" accept
+                    jump web
+                    udp dport 7946 ct state new accept
+                    tcp dport 8000-8010 accept
+                    tcp dport 9000 limit rate 5/second accept
+                    tcp dport 9001 fib saddr . iif oif exists accept
+                    tcp dport 25 goto drops
+                }
+            }
+            table ip6 other { chain input { type filter hook input priority 5; udp dport 53 drop; }; }
+            table ip nat { chain input { type nat hook prerouting priority dstnat; tcp dport 22 dnat to 192.0.2.9; }; }",
+            &[],
+        )
+        .unwrap();
+        let closed = || dropped_by("inet filter input");
+        let (tcp, udp) = (|port| packet(Protocol::Tcp, port), |port| packet(Protocol::Udp, port));
+        for (packet, expected) in [
+            (udp(53), Fate::Passes),
+            (tcp(53), closed()),
+            (Packet { device: (3, "eth1".into()), ..udp(53) }, closed()),
+            (Packet { device: (3, "wg0".into()), ..tcp(53) }, Fate::Passes),
+            (tcp(22), Fate::Passes),
+            (Packet { from: None, ..tcp(22) }, Fate::Unknown),
+            (Packet { from: None, ..tcp(23) }, closed()),
+            (Packet { from: from("198.51.100.8"), ..tcp(22) }, closed()),
+            (Packet { from: from("203.0.113.9"), ..tcp(22) }, Fate::Passes),
+            (tcp(443), Fate::Passes),
+            (tcp(8010), Fate::Passes),
+            (tcp(8011), closed()),
+            (udp(7946), Fate::Passes),
+            (Packet { tracked: false, ..udp(7946) }, closed()),
+            (tcp(9000), Fate::Unknown),
+            (tcp(9001), Fate::Unknown),
+            (tcp(25), closed()),
+        ] {
+            assert_eq!(fate(&packet), expected, "{packet:?}");
+        }
+        let six = Packet { from: from("2001:db8::7"), to: "2001:db8::53".parse().unwrap(), ..udp(53) };
+        assert_eq!(fate(&six), dropped_by("ip6 other input"));
+    });
+}
+
+#[test]
+fn iptables_rules_are_followed() {
+    in_namespace(|| {
+        let file = std::env::temp_dir().join(format!("onemac-firewall-{}", std::process::id()));
+        let text = "*filter\n:INPUT DROP [0:0]\n:ours - [0:0]\n\
+                    -A INPUT -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT\n\
+                    -A INPUT -i eth0 -p udp -m udp --dport 53 -j ACCEPT\n\
+                    -A INPUT -p tcp -m multiport --dports 80,443,8000:8010 -m comment --comment web -j ACCEPT\n\
+                    -A INPUT -p udp --dport 7946 -m conntrack --ctstate NEW -j ACCEPT\n\
+                    -A INPUT -p tcp --dport 25 -j REJECT\n\
+                    -A INPUT -j ours\n\
+                    -A ours -s 198.51.100.0/24 -p tcp --dport 22 -j ACCEPT\n\
+                    -A ours -p tcp --dport 9000 -m limit --limit 5/s -j ACCEPT\nCOMMIT\n";
+        std::fs::write(&file, text).unwrap();
+        run("iptables-restore", &[&file.display().to_string()]);
+        std::fs::remove_file(&file).unwrap();
+        let closed = || dropped_by("ip filter INPUT");
+        let (tcp, udp) = (|port| packet(Protocol::Tcp, port), |port| packet(Protocol::Udp, port));
+        for (packet, expected) in [
+            (udp(53), Fate::Passes),
+            (tcp(53), closed()),
+            (tcp(443), Fate::Passes),
+            (tcp(8005), Fate::Passes),
+            (tcp(444), closed()),
+            (udp(7946), Fate::Passes),
+            (Packet { tracked: false, ..udp(7946) }, closed()),
+            (tcp(25), closed()),
+            (tcp(22), Fate::Passes),
+            (Packet { from: from("203.0.113.1"), ..tcp(22) }, closed()),
+            (tcp(9000), Fate::Unknown),
+        ] {
+            assert_eq!(fate(&packet), expected, "{packet:?}");
+        }
+    });
+}
+
+#[test]
+fn answers_are_followed_on_their_way_out() {
+    in_namespace(|| {
+        nft_load(
+            "table inet filter {
+                chain output {
+                    type filter hook output priority filter; policy drop;
+                    ct state established,related accept
+                    oifname \"lo\" accept
+                    udp dport 7946 accept
+                    oifname \"eth0\" udp sport 5300 accept
+                }
+            }",
+            &[],
+        )
+        .unwrap();
+        let answer = |tracked, port| Packet { is_answer: true, tracked, ..packet(Protocol::Udp, port) };
+        assert_eq!(fate(&answer(true, 53)), Fate::Passes);
+        assert_eq!(fate(&answer(false, 53)), dropped_by("inet filter output"));
+        assert_eq!(fate(&answer(false, 5300)), Fate::Passes);
+        assert_eq!(fate(&packet(Protocol::Udp, 53)), Fate::Passes, "the question itself");
+    });
+}
+
+#[test]
+fn ports_that_lead_elsewhere_are_found() {
+    in_namespace(|| {
+        nft_load(
+            "table ip other {
+                map ports { type inet_proto . inet_service : verdict; elements = { udp . 5353 : goto there } }
+                chain there { dnat to 172.17.0.2; }
+                chain published {
+                    iifname \"docker0\" return
+                    udp dport 9000 dnat to 172.17.0.2:53
+                    ip daddr 127.0.0.1 udp dport 9001 redirect to :53
+                    ip saddr 172.17.0.0/16 udp dport 9002 dnat to 172.17.0.2
+                    meta l4proto . th dport vmap @ports
+                }
+                chain prerouting { type nat hook prerouting priority dstnat; fib daddr type local jump published; }
+            }",
+            &[],
+        )
+        .unwrap();
+        let file = std::env::temp_dir().join(format!("onemac-published-{}", std::process::id()));
+        let text = "*nat\n:DOCKER - [0:0]\n-A PREROUTING -m addrtype --dst-type LOCAL -j DOCKER\n\
+                    -A DOCKER ! -i docker0 -p udp -m udp --dport 9003 -j DNAT --to-destination 172.17.0.2:9003\nCOMMIT\n";
+        std::fs::write(&file, text).unwrap();
+        run("iptables-restore", &["--noflush", &file.display().to_string()]);
+        std::fs::remove_file(&file).unwrap();
+        let firewall = Netfilter::open().unwrap().firewall().unwrap();
+        let translated = |protocol| {
+            let ports = firewall.translated_ports().into_iter();
+            ports.filter(|port| firewall.translates(&packet(protocol, *port))).collect::<Vec<_>>()
+        };
+        assert_eq!(translated(Protocol::Udp), [5353, 9000, 9003]);
+        assert_eq!(translated(Protocol::Tcp), []);
+    });
+}

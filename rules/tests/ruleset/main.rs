@@ -1,0 +1,25 @@
+//! Tests of the generated ruleset. Those that load it into a kernel need root and are marked `#[ignore]`.
+#![allow(
+    clippy::unwrap_used,
+    reason = "clippy allows it only in functions marked #[test], not in their helpers"
+)]
+
+mod affinity;
+mod common;
+mod connections;
+mod copies;
+mod firewall;
+mod handover;
+mod heir;
+mod jhash;
+mod kernel;
+mod lease;
+mod marks;
+mod packets;
+mod probes;
+mod remembered;
+mod saved;
+mod services;
+mod slice_states;
+mod text;
+mod verification;

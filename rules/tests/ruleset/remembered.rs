@@ -1,0 +1,42 @@
+//! How long the rules remember TCP connections to real servers. Needs root.
+
+use crate::common::{fate::*, frame::*, *};
+use onemac_rules::{
+    Affinity, FORWARD_SLOTS, Forward, Forwarding, RealServer, ServerPlace, SliceState, ruleset,
+};
+
+/// Anybody can send single segments from any address: they must not fill the map for long.
+#[test]
+fn a_connection_that_has_not_begun_is_forgotten_soon() {
+    in_namespace(|| {
+        let mut host = Host::new(SliceState::Own, true);
+        host.wanted.forwards = vec![Forward {
+            service: host.wanted.services[0].name.clone(),
+            method: Forwarding::Direct,
+            by: Affinity::Client,
+            servers: vec![RealServer { name: "server".into(), id: 1, at: ServerPlace::Mac(PEER) }],
+            slots4: vec![0; FORWARD_SLOTS as usize],
+            slots6: vec![0; FORWARD_SLOTS as usize],
+            persistence: None,
+        }];
+        host.netfilter.install(&ruleset(&host.wanted)).unwrap();
+        let segment = |flags| {
+            let (v4, v6) = (tcp4(CLIENT4, (4000, 80), flags, &[]), tcp6(CLIENT6, (4000, 80), flags, &[]));
+            [for_cluster(ETH_IP, &v4), for_cluster(ETH_IP6, &v6)]
+        };
+        let mut lasts = |flags| {
+            for frame in segment(flags) {
+                host.passes(&frame);
+            }
+            ["connections4", "connections6"].map(|map| {
+                let listed = run("nft", &["list", "map", "netdev", "onemac", map]);
+                assert!(listed.contains("expires"), "{listed}");
+                listed.contains("expires 14m")
+            })
+        };
+        const SYN: u8 = 2;
+        const ACK: u8 = 16;
+        assert_eq!(lasts(SYN), [false, false]);
+        assert_eq!(lasts(ACK), [true, true]);
+    });
+}

@@ -1,0 +1,410 @@
+//! Fates of packets in each state of their slice, from the wire to behind conntrack. Needs root.
+
+use crate::common::{fate::*, frame::*, *};
+use onemac_rules::{Lease, Service, SliceState, Wanted, netlink::Netfilter, ruleset};
+
+/// Sends every kind of packet and compares its fate with the expected one.
+fn expect(state: SliceState, tracked: bool, expected: &'static [(&str, Fate, Fate)]) {
+    in_namespace(move || {
+        let mut host = Host::new(state, tracked);
+        for (kind, by_itself, relayed) in expected {
+            let of_kind: Vec<_> =
+                packets().into_iter().chain(unlisted()).filter(|(name, ..)| name == kind).collect();
+            assert_eq!(of_kind.len(), 2, "{kind}");
+            for (_, ethertype, packet) in of_kind {
+                for (frame, expected, how) in [
+                    (flooded(ethertype, &packet), by_itself, "by itself"),
+                    (direct(ethertype, &packet), relayed, "relayed"),
+                ] {
+                    forget();
+                    if tracked {
+                        let_live();
+                    }
+                    let fate = host.fate(&frame);
+                    assert_eq!(fate, *expected, "{state:?}, {kind} {how}, {ethertype:#x}");
+                    assert!(!host.astray, "{state:?}, {kind} {how}, {ethertype:#x}: by another device");
+                }
+            }
+        }
+        if !tracked {
+            let count = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count").unwrap();
+            assert_eq!(count.trim(), "0", "{state:?}: conntrack is at work");
+        }
+    });
+}
+
+/// Kind of packet, its fate if it comes directly, and if it is sent to this host's own MAC address.
+type Expected = &'static [(&'static str, Fate, Fate)];
+
+#[test]
+fn own_takes_everything() {
+    const ALL: Expected = &[
+        ("opening", In, In),
+        ("opening again", In, In),
+        ("known", In, In),
+        ("strange", In, In),
+        ("error about a known one", In, In),
+        ("error about a strange one", In, In),
+        ("datagram", In, In),
+        ("echo", In, In),
+        ("orphaned", In, In),
+    ];
+    expect(SliceState::Own, true, ALL);
+    expect(SliceState::Own, false, ALL);
+    // Without connections to follow these states are the same.
+    expect(SliceState::Shared, false, ALL);
+    expect(SliceState::Heir, false, ALL);
+}
+
+#[test]
+fn foreign_takes_nothing() {
+    const NOTHING: Expected = &[
+        ("opening", Dropped, Dropped),
+        ("opening again", Dropped, Dropped),
+        ("known", Dropped, Dropped),
+        ("strange", Dropped, Dropped),
+        ("error about a known one", Dropped, Dropped),
+        ("error about a strange one", Dropped, Dropped),
+        ("datagram", Dropped, Dropped),
+        ("echo", Dropped, Dropped),
+    ];
+    expect(SliceState::Foreign, true, NOTHING);
+    expect(SliceState::Foreign, false, NOTHING);
+    expect(SliceState::Moving, false, NOTHING);
+}
+
+#[test]
+fn shared_leaves_strange_connections_in_peace() {
+    expect(
+        SliceState::Shared,
+        true,
+        &[
+            ("opening", In, In),
+            ("opening again", In, In),
+            ("known", In, In),
+            ("strange", Dropped, Dropped),
+            ("error about a known one", In, In),
+            ("error about a strange one", In, In),
+            ("datagram", In, In),
+            ("echo", In, In),
+            ("orphaned", Dropped, Dropped),
+        ],
+    );
+}
+
+#[test]
+fn heir_leaves_in_peace_what_lives_elsewhere_and_nothing_else() {
+    expect(
+        SliceState::Heir,
+        true,
+        &[
+            ("opening", In, In),
+            ("opening again", In, In),
+            ("known", In, In),
+            ("strange", Dropped, Dropped),
+            ("error about a known one", In, In),
+            ("error about a strange one", In, In),
+            ("datagram", In, In),
+            ("echo", In, In),
+            ("orphaned", In, In),
+            ("another's with such a port", In, In),
+            ("datagram with such a port", In, In),
+        ],
+    );
+}
+
+#[test]
+fn taking_takes_what_comes_by_itself_and_relayed() {
+    expect(
+        SliceState::Taking,
+        true,
+        &[
+            ("opening", In, In),
+            ("opening again", In, In),
+            ("known", In, In),
+            ("strange", Dropped, Dropped),
+            ("error about a known one", In, In),
+            ("error about a strange one", In, In),
+            ("datagram", In, In),
+            ("echo", In, In),
+        ],
+    );
+    expect(
+        SliceState::Taking,
+        false,
+        &[
+            ("opening", In, In),
+            ("known", In, In),
+            ("error about a strange one", In, In),
+            ("datagram", In, In),
+            ("echo", In, In),
+        ],
+    );
+}
+
+#[test]
+fn moving_keeps_what_lives_here() {
+    expect(
+        SliceState::Moving,
+        true,
+        &[
+            ("opening", Dropped, Dropped),
+            ("opening again", Dropped, Dropped),
+            ("known", In, In),
+            ("strange", Dropped, Dropped),
+            ("error about a known one", In, In),
+            ("error about a strange one", Dropped, Dropped),
+            ("datagram", Dropped, Dropped),
+            ("echo", Dropped, Dropped),
+        ],
+    );
+}
+
+#[test]
+fn relaying_keeps_what_lives_here_and_sends_on_what_may_be_new() {
+    expect(
+        SliceState::Relaying(PEER),
+        true,
+        &[
+            ("opening", Relayed, Dropped),
+            ("opening again", Relayed, Dropped),
+            ("known", In, In),
+            ("strange", Dropped, Dropped),
+            ("error about a known one", In, In),
+            ("error about a strange one", Dropped, Dropped),
+            ("datagram", Relayed, Dropped),
+            ("echo", Relayed, Dropped),
+        ],
+    );
+    expect(
+        SliceState::Relaying(PEER),
+        false,
+        &[
+            ("opening", Relayed, Dropped),
+            ("known", Relayed, Dropped),
+            ("error about a strange one", In, In),
+            ("datagram", Relayed, Dropped),
+            ("echo", Relayed, Dropped),
+        ],
+    );
+}
+
+#[test]
+fn incoming_takes_what_is_relayed() {
+    expect(
+        SliceState::Incoming,
+        true,
+        &[
+            ("opening", Dropped, In),
+            ("opening again", Dropped, In),
+            ("known", In, In),
+            ("strange", Dropped, In),
+            ("error about a known one", In, In),
+            ("error about a strange one", Dropped, In),
+            ("datagram", Dropped, In),
+            ("echo", Dropped, In),
+        ],
+    );
+    expect(
+        SliceState::Incoming,
+        false,
+        &[("opening", Dropped, In), ("known", Dropped, In), ("datagram", Dropped, In), ("echo", Dropped, In)],
+    );
+}
+
+/// A question for the address, and the later fragment of a TCP segment: seen on the device, since neither
+/// gets to where packets are looked for.
+#[test]
+fn questions_and_fragments() {
+    let cases = [
+        (SliceState::Foreign, Dropped, Dropped),
+        (SliceState::Own, In, In),
+        (SliceState::Shared, In, In),
+        (SliceState::Heir, In, In),
+        (SliceState::Taking, In, In),
+        (SliceState::Moving, Dropped, In),
+        (SliceState::Relaying(PEER), In, In),
+        (SliceState::Incoming, Dropped, In),
+    ];
+    for (state, answered, fragment) in cases {
+        in_namespace(move || {
+            let mut host = Host::new(state, true);
+            let who_has = ethernet(BROADCAST, PROBE_MAC, ETH_ARP, &arp(1, (PROBE_MAC, CLIENT4), VIP4));
+            assert_eq!(host.passes(&who_has), answered, "{state:?}");
+            // Again at once, as some do: not a copy of the first.
+            assert_eq!(host.passes(&who_has), answered, "{state:?}");
+            let solicit = ip6(CLIENT6, GROUP, ICMP6, &neighbour(135, VIP6, 1, PROBE_MAC));
+            let solicit = ethernet(GROUP_MAC, PROBE_MAC, ETH_IP6, &solicit);
+            assert_eq!(host.passes(&solicit), answered, "{state:?}");
+            assert_eq!(host.passes(&solicit), answered, "{state:?}");
+            // Any byte in place of the flags.
+            for byte in [0, SYN, ACK] {
+                let piece = ip4(CLIENT4, VIP4, TCP, 0x0004, &[byte; 24]);
+                assert_eq!(host.passes(&flooded(ETH_IP, &piece)), fragment, "{state:?} {byte:#x}");
+            }
+        });
+    }
+}
+
+/// The kernel gives broadcasts to a macvlan device by a worker, which may wait for a busy host's processors.
+#[test]
+fn questions_reach_the_shared_device_at_once() {
+    in_namespace(|| {
+        let mut host = Host::new(SliceState::Own, true);
+        let rule = "meta pkttype host counter comment \"asked\"";
+        nft_load(
+            &format!(
+                "table netdev asked {{\nchain asked {{\ntype filter hook ingress device \"onemac0\" priority 0;\n\
+                 arp operation request {rule}\nicmpv6 type nd-neighbor-solicit {rule}\n}}\n}}\n"
+            ),
+            &[],
+        )
+        .unwrap();
+        let solicit = ip6(CLIENT6, GROUP, ICMP6, &neighbour(135, VIP6, 1, PROBE_MAC));
+        let who_has = arp(1, (PROBE_MAC, CLIENT4), VIP4);
+        for frame in [
+            ethernet(BROADCAST, PROBE_MAC, ETH_ARP, &who_has),
+            ethernet(GROUP_MAC, PROBE_MAC, ETH_IP6, &solicit),
+        ] {
+            assert_eq!(host.passes(&frame), In);
+        }
+        let list = || run("nft", &["list", "table", "netdev", "asked"]);
+        let end = std::time::Instant::now() + std::time::Duration::from_secs(10);
+        while list().matches("packets 1 ").count() < 2 {
+            assert!(std::time::Instant::now() < end, "{}", list());
+        }
+    });
+}
+
+/// A segment in two fragments shares the fate of the first, whichever comes first, and with any bytes in the second in
+/// place of ports and flags.
+#[test]
+fn fragments_of_a_segment_stay_together() {
+    let orphaned = |state| if state == SliceState::Heir { In } else { Dropped };
+    for state in [
+        SliceState::Moving,
+        SliceState::Shared,
+        SliceState::Heir,
+        SliceState::Taking,
+        SliceState::Relaying(PEER),
+    ] {
+        in_namespace(move || {
+            let mut host = Host::new(state, true);
+            let_live();
+            let mut number = 0;
+            for (ports, fate) in [(LIVING, In), (STRANGE, Dropped), (ORPHANED, orphaned(state))] {
+                for (port, flags) in [(0x0202, SYN), (STRANGE.0, ACK), (ORPHANED.0, ACK)] {
+                    let payload = [&[0; 4][..], &u16::to_be_bytes(port), &[flags; 22]].concat();
+                    let segment = tcp4(CLIENT4, ports, ACK, &payload)[20..].to_vec();
+                    for turned in [false, true] {
+                        number += 1;
+                        let piece = |fragment, bytes: &[u8]| {
+                            let mut packet = ip4(CLIENT4, VIP4, TCP, fragment, bytes);
+                            packet[5] = number;
+                            packet[10..12].fill(0);
+                            let sum = checksum(&packet[..20]);
+                            packet[10..12].copy_from_slice(&sum.to_be_bytes());
+                            flooded(ETH_IP, &packet)
+                        };
+                        let mut pieces = [piece(0x2000, &segment[..24]), piece(3, &segment[24..])];
+                        if turned {
+                            pieces.reverse();
+                        }
+                        let what = format!("{state:?}, {ports:?}, then {port} {flags:#x}, turned {turned}");
+                        assert_eq!(host.fate(&pieces[0]), Dropped, "{what}: the first waits for the second");
+                        assert_eq!(host.fate(&pieces[1]), fate, "{what}");
+                    }
+                }
+            }
+        });
+    }
+}
+
+/// No lease, no service: in no state does anything pass, in or on.
+#[test]
+fn without_a_lease_nothing_passes_in_any_slice_state() {
+    for state in EACH {
+        for tracked in [true, false] {
+            in_namespace(move || {
+                let mut host = Host::new(state, tracked);
+                if tracked {
+                    let_live();
+                }
+                let short = Lease { deadline_unix_ns: 1, ..lease() };
+                for over in ["no lease", "a deadline that is over"] {
+                    match over {
+                        "no lease" => host.netfilter.drop_lease().unwrap(),
+                        _ => drop(host.netfilter.renew(&Wanted { lease: Some(short), ..both() }).unwrap()),
+                    }
+                    for (kind, ethertype, packet) in packets() {
+                        for frame in [flooded(ethertype, &packet), direct(ethertype, &packet)] {
+                            let fate = host.fate(&frame);
+                            assert_eq!(fate, Dropped, "{over}: {state:?}, tracked {tracked}, {kind}");
+                        }
+                    }
+                    let who_has = arp(1, (PROBE_MAC, CLIENT4), VIP4);
+                    let who_has = ethernet(BROADCAST, PROBE_MAC, ETH_ARP, &who_has);
+                    assert_eq!(host.passes(&who_has), Dropped, "{over}: {state:?}");
+                }
+            });
+        }
+    }
+}
+
+/// A datagram for a tracked service, and its answer, leave no trace in conntrack.
+#[test]
+fn datagrams_are_not_tracked() {
+    in_namespace(|| {
+        let mut host = Host::new(SliceState::Own, true);
+        let count = || {
+            let text = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count").unwrap();
+            text.trim().parse::<u32>().unwrap()
+        };
+        for (kind, ethertype, packet) in packets() {
+            if kind == "datagram" {
+                assert_eq!(host.fate(&flooded(ethertype, &packet)), In);
+                assert_eq!(count(), 0);
+            }
+        }
+        for vip in ["192.0.2.53:53", "[2001:db8::53]:53"] {
+            let socket = std::net::UdpSocket::bind(vip).unwrap();
+            let client = if vip.starts_with('[') { "[2001:db8::53]:9" } else { "192.0.2.53:9" };
+            socket.send_to(&[1; 20], client).unwrap();
+            assert_eq!(count(), 0, "{vip}");
+        }
+        let _listener = std::net::TcpListener::bind("192.0.2.53:80").unwrap();
+        host.fate(&flooded(ETH_IP, &tcp4(CLIENT4, (6000, 80), SYN, &[])));
+        assert_ne!(count(), 0, "conntrack is not at work at all");
+    });
+}
+
+/// An agent that takes over from one that was killed finds everything as it was left.
+#[test]
+fn slice_states_are_read_back() {
+    in_namespace(|| {
+        let mut netfilter = Netfilter::open().unwrap();
+        assert_eq!(netfilter.read_back().unwrap(), None);
+        let service = Service { slices: (0..).zip(EACH).collect(), ..everything() };
+        let wanted = Wanted {
+            services: vec![service.clone()],
+            elsewhere: elsewhere(),
+            ..wanted(&["192.0.2.53", "2001:db8::53"])
+        };
+        netfilter.install(&ruleset(&wanted)).unwrap();
+        let found = netfilter.read_back().unwrap().unwrap();
+        let mut known = service.slices;
+        known.retain(|_, state| *state != SliceState::Foreign);
+        assert_eq!(found.services, [("default".to_owned(), known)].into());
+        assert_eq!(found.elsewhere, elsewhere());
+        let left = found.lease.unwrap();
+        let given = wanted.lease.unwrap();
+        assert!(left.deadline_unix_ns <= given.deadline_unix_ns, "{left:?}");
+        assert!(left.deadline_unix_ns + LONGEST.as_nanos() as u64 / 16 > given.deadline_unix_ns, "{left:?}");
+        assert!(left.timeout <= LONGEST && left.timeout > LONGEST / 2, "{left:?}");
+        assert_eq!(found.token, Some(token()));
+        netfilter.drop_lease().unwrap();
+        assert_eq!(netfilter.read_back().unwrap().unwrap().lease, None);
+        netfilter.remove().unwrap();
+        assert_eq!(netfilter.read_back().unwrap(), None);
+    });
+}

@@ -1,0 +1,37 @@
+//! The text form: golden files, and nft's own opinion of it.
+
+use std::{fs, path::PathBuf};
+
+use crate::common::*;
+use onemac_rules::ruleset;
+
+fn golden(name: &str) -> PathBuf {
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(format!("{name}.nft"))
+}
+
+/// docs/sysctls.md explains every setting.
+#[test]
+fn the_documentation_names_every_sysctl() {
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/sysctls.md");
+    let page = fs::read_to_string(path).unwrap();
+    for (v4, v6) in [(true, true), (true, false)] {
+        for setting in onemac_rules::sysctl::wanted("DEVICE", "onemac0", v4, v6, true) {
+            let row = format!("`{}` | {} |", setting.path.replace("DEVICE", "*device*"), setting.value);
+            assert!(page.contains(&row), "docs/sysctls.md has no row {row}");
+        }
+    }
+}
+
+/// `ONEMAC_GOLDEN=write cargo test -p onemac-rules --test ruleset text` rewrites the files.
+#[test]
+fn the_text_is_as_kept() {
+    for (name, wanted) in golden_cases() {
+        let text = ruleset(&wanted).to_nft();
+        let path = golden(name);
+        if std::env::var_os("ONEMAC_GOLDEN").is_some_and(|v| v == "write") {
+            fs::write(&path, &text).unwrap();
+        }
+        let kept = fs::read_to_string(&path).unwrap_or_default();
+        assert_eq!(text, kept, "{} is not what `ruleset` prints now", path.display());
+    }
+}

@@ -1,0 +1,12 @@
+//! Scenarios and random runs of the simulator.
+
+mod blindness;
+mod heirs;
+mod hosts;
+mod moves;
+mod mutations;
+mod phases;
+mod principle;
+mod promises;
+mod scenarios;
+mod versions;

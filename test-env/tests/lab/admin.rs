@@ -1,0 +1,362 @@
+//! Ordinary administration, with its slips: whatever an operator does to files, agents and machines, clients are served.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+use onemac_test_env::dns::{Prober, Watch};
+use onemac_test_env::tcp::{Crowd, Load};
+use onemac_test_env::{Definition, Host, Lab, Plan, Surroundings, owned_slices, run};
+use serde_json::Value;
+
+const PATIENCE: Duration = Duration::from_secs(30);
+/// Longest unplanned gap: detection, and a host that begins anew.
+const GAP: Duration = Duration::from_secs(5);
+/// Lease for tests of a restart, which must end within it: on a busy machine an unoptimised agent starts in a second.
+const OUTLASTS_A_START: &str = "3s";
+
+fn ask(lab: &Lab) -> Result<Watch> {
+    Prober::new(lab.clients(), 40, 0).watch(Duration::from_millis(200))
+}
+
+fn crowd(lab: &Lab) -> Result<Crowd> {
+    let load = Load { only_v4: true, addresses: 60, patience: Duration::from_secs(20), ..Load::of(60) };
+    Crowd::open_with(lab.clients(), load)
+}
+
+/// Starts a cluster with a nameserver and an echo server on each host.
+fn serving(hosts: u8) -> Result<Lab> {
+    serving_by(&Plan::hosts(hosts))
+}
+
+fn serving_by(plan: &Plan) -> Result<Lab> {
+    let lab = Lab::build(plan)?;
+    lab.start_nameservers()?;
+    lab.start_echoes()?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    Ok(lab)
+}
+
+fn says(host: &Host, code: i32, arguments: &[&str], words: &[&str]) -> Result<()> {
+    let ended = host.onemac(arguments)?;
+    let said = format!("{}{}", ended.stdout, ended.stderr);
+    ensure!(ended.code == code, "{arguments:?} ended with {:?} and said:\n{said}", ended.code);
+    words.iter().try_for_each(|word| {
+        ensure!(said.contains(word), "{arguments:?} did not say {word:?} but:\n{said}");
+        Ok(())
+    })
+}
+
+fn problems(host: &Host) -> Result<String> {
+    Ok(host.status()?["problems"].to_string())
+}
+
+fn owns(host: &Host) -> u64 {
+    host.status().and_then(|status| owned_slices(&status)).unwrap_or_default()
+}
+
+fn wait_for(lab: &Lab, what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+    lab.wait_until(what, PATIENCE, &mut condition).map(drop)
+}
+
+/// Returns the definition with these hosts alone.
+fn only(lab: &Lab, names: &[&str]) -> Definition {
+    let mut definition = lab.definition().clone();
+    definition.hosts.retain(|host| names.contains(&host.name.as_str()));
+    definition
+}
+
+/// Fails if a client got two answers, or waited for longer than `gap`.
+fn ensure_served(watch: Watch, what: &str, gap: Duration) -> Result<()> {
+    let from = watch.started();
+    let log = watch.stop()?;
+    log.ensure_never_twice(what)?;
+    let (silence, client) = log.longest_silence(from, Instant::now()).context("nobody asked")?;
+    ensure!(
+        silence < gap,
+        "{what}: {client} waited for {silence:?}; {} of {} lost",
+        log.lost(),
+        log.queries()
+    );
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_old_file_comes_back_on_one_host() -> Result<()> {
+    let lab = serving(3)?;
+    let third = lab.host(3);
+    ensure!(third.stop_agent()?.success());
+    wait_for(&lab, "two hosts to share", || Ok(owns(lab.host(1)) + owns(lab.host(2)) == 1024))?;
+    for vip in [None, Some(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 99)))] {
+        let mut old = only(&lab, &["h3"]);
+        old.vips = vip.map_or(old.vips, |vip| vec![vip]);
+        third.write_definition(&old)?;
+        let (crowd, watch) = (crowd(&lab)?, ask(&lab)?);
+        third.start_agent()?;
+        wait_for(&lab, "h3 to say why it waits", || {
+            let said = problems(third)?;
+            Ok(said.contains("definition") && said.contains("h1, h2") && said.contains("hosts"))
+        })?;
+        wait_for(&lab, "the others to name it", || Ok(problems(lab.host(1))?.contains("h3")))?;
+        thread::sleep(Duration::from_secs(3));
+        ensure!(owns(third) == 0 && !problems(third)?.contains("outside the cluster"), "{}", third.status()?);
+        ensure_served(watch, "an old file on h3", Duration::from_secs(1))?;
+        crowd.wait_unbroken("an old file on h3", PATIENCE)?;
+        ensure!(third.stop_agent()?.success());
+    }
+    third.write_definition(lab.definition())?;
+    third.start_agent()?;
+    lab.wait_settled().map(drop)
+}
+
+/// The cluster was moved to other machines; an old one is switched on.
+#[test]
+#[ignore = "needs root"]
+fn an_old_machine_is_switched_on() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(4))?;
+    lab.start_nameservers()?;
+    for (host, names) in [(1, ["h1", "h2"]), (2, ["h1", "h2"]), (3, ["h3", "h4"]), (4, ["h3", "h4"])] {
+        lab.host(host).write_definition(&only(&lab, &names))?;
+    }
+    lab.host(3).start_agent()?;
+    lab.host(4).start_agent()?;
+    wait_for(&lab, "the new machines to serve", || Ok(owns(lab.host(3)) + owns(lab.host(4)) == 1024))?;
+    let watch = ask(&lab)?;
+    lab.host(1).start_agent()?;
+    wait_for(&lab, "it to say why it waits", || Ok(problems(lab.host(1))?.contains("h3, h4")))?;
+    thread::sleep(GAP);
+    ensure!(owns(lab.host(1)) == 0 && problems(lab.host(3))?.contains("h1"));
+    ensure_served(watch, "an old machine", GAP)
+}
+
+/// The new file has changes that a running cluster cannot make, so the agents are restarted one after the other.
+#[test]
+#[ignore = "needs root"]
+fn all_agents_are_started_anew_one_by_one_with_another_file() -> Result<()> {
+    let lab = serving(3)?;
+    let watch = ask(&lab)?;
+    let mut other = lab.definition().clone();
+    other.slices = 512;
+    for host in lab.hosts() {
+        host.write_definition(&other)?;
+        ensure!(host.stop_agent()?.success());
+        host.start_agent()?;
+        thread::sleep(Duration::from_secs(3));
+    }
+    wait_for(&lab, "all to serve", || Ok(lab.hosts().iter().map(owns).sum::<u64>() == 512))?;
+    ensure_served(watch, "one by one", GAP)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn after_a_power_cut_the_host_with_the_old_file_boots_first() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(3))?;
+    lab.start_nameservers()?;
+    let mut old = lab.definition().clone();
+    old.vips = vec![IpAddr::V4(Ipv4Addr::new(192, 0, 2, 99))];
+    lab.host(3).write_definition(&old)?;
+    lab.host(3).start_agent()?;
+    wait_for(&lab, "h3 to serve", || Ok(owns(lab.host(3)) == 1024))?;
+    lab.host(1).start_agent()?;
+    lab.host(2).start_agent()?;
+    wait_for(&lab, "the right file to win", || {
+        Ok(owns(lab.host(1)) + owns(lab.host(2)) == 1024 && owns(lab.host(3)) == 0)
+    })?;
+    Prober::new(lab.clients(), 40, 40).udp()?.ensure_once("after the power cut")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn all_agents_are_started_anew_at_once() -> Result<()> {
+    let lab = serving(3)?;
+    let (crowd, watch) = (crowd(&lab)?, ask(&lab)?);
+    lab.hosts().iter().try_for_each(|host| host.signal_agent(Signal::SIGTERM))?;
+    for host in lab.hosts() {
+        ensure!(host.wait_agent_exit(PATIENCE)?.success(), "{}", host.agent_log(20));
+        host.start_agent()?;
+    }
+    lab.wait_settled()?;
+    ensure_served(watch, "all at once", Duration::from_secs(12))?;
+    crowd.wait_unbroken("all at once", PATIENCE)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_last_host_that_lives_is_started_anew() -> Result<()> {
+    let lab = serving(2)?;
+    lab.host(2).kill_agent();
+    wait_for(&lab, "h1 to serve all", || Ok(owns(lab.host(1)) == 1024))?;
+    let crowd = crowd(&lab)?;
+    let began = Instant::now();
+    ensure!(lab.host(1).stop_agent()?.success());
+    ensure!(began.elapsed() < Duration::from_secs(15), "it waited for {:?}", began.elapsed());
+    lab.host(1).start_agent()?;
+    wait_for(&lab, "h1 to serve again", || Ok(owns(lab.host(1)) == 1024))?;
+    crowd.wait_unbroken("the last one", PATIENCE)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_definition_by_which_nobody_would_serve_is_refused_and_taken_back() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(4))?;
+    lab.start_nameservers()?;
+    let (old, new) = (only(&lab, &["h1", "h2"]), only(&lab, &["h3", "h4"]));
+    let write = |numbers: &[usize], definition: &Definition| {
+        numbers.iter().try_for_each(|number| lab.host(*number).write_definition(definition))
+    };
+    write(&[1, 2], &old)?;
+    write(&[3, 4], &new)?;
+    lab.host(1).start_agent()?;
+    lab.host(2).start_agent()?;
+    let all = |one: usize, other: usize| {
+        let owned = [one, other].map(|host| owns(lab.host(host)));
+        owned[0] + owned[1] == 1024 && !owned.contains(&0)
+    };
+    wait_for(&lab, "the old hosts to serve", || Ok(all(1, 2)))?;
+    let watch = ask(&lab)?;
+    write(&[1, 2], &new)?;
+    for host in [1, 2] {
+        says(lab.host(host), 1, &["reload"], &["nobody would serve", "h3, h4", "--force"])?;
+    }
+    thread::sleep(Duration::from_secs(2));
+    ensure!(all(1, 2), "half a refusal");
+    // The new machines start, and wait for the old ones until these have the file.
+    lab.host(3).start_agent()?;
+    lab.host(4).start_agent()?;
+    wait_for(&lab, "the new ones to wait", || Ok(problems(lab.host(3))?.contains("definition")))?;
+    wait_for(&lab, "the old ones to hear them", || {
+        Ok(problems(lab.host(1))?.contains("h3") && problems(lab.host(2))?.contains("h3"))
+    })?;
+    for host in [1, 2] {
+        says(lab.host(host), 0, &["reload"], &["will leave"])?;
+    }
+    wait_for(&lab, "the new hosts to serve", || Ok(all(3, 4)))?;
+    ensure_served(watch, "a move to new machines", GAP)
+}
+
+/// The machine gets the name of another host of the definition, by a slip.
+#[test]
+#[ignore = "needs root"]
+fn a_renamed_machine_goes_on_as_the_host_that_it_was() -> Result<()> {
+    let lab = serving_by(&Plan::hosts(2).lease(OUTLASTS_A_START))?;
+    let host = lab.host(2);
+    ensure!(host.stop_agent()?.success());
+    host.start_agent_in(Surroundings { by_machine_name: true, ..Surroundings::default() })?;
+    lab.wait_settled()?;
+    let (connections, run_before) = (crowd(&lab)?, host.status()?["run"].clone());
+    let agent = host.agent_pid().context("no agent runs")?.to_string();
+    run("nsenter", &["--uts", "--target", &agent, "hostname", "h1"])?;
+    says(host, 0, &["restart"], &[])?;
+    let status = host.status()?;
+    ensure!(status["host"] == "h2" && status["run"] != run_before, "{status}");
+    lab.wait_settled()?;
+    connections.wait_unbroken("through the restart", PATIENCE)
+}
+
+/// h3 waits for its connections, so it still runs when the next definition has it again.
+#[test]
+#[ignore = "needs root"]
+fn a_host_that_was_taken_out_by_a_slip_stays_by_the_next_apply() -> Result<()> {
+    let lab = serving(3)?;
+    let (connections, file) = (crowd(&lab)?, lab.host(1).definition_path().display().to_string());
+    lab.host(1).write_definition(&only(&lab, &["h1", "h2"]))?;
+    says(lab.host(1), 0, &["apply", &file], &["hosts that leave: h3", "is in force"])?;
+    // Somebody has begun to edit the file of h2.
+    lab.host(2).write_definition(&only(&lab, &["h2"]))?;
+    lab.host(1).write_definition(lab.definition())?;
+    says(
+        lab.host(1),
+        0,
+        &["apply", &file],
+        &["h3: ", "h2: an edit of the file was not in force", "is in force"],
+    )?;
+    lab.wait_settled()?;
+    ensure!(owns(lab.host(3)) > 0);
+    connections.wait_unbroken("out and in", PATIENCE)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_drained_host_serves_when_the_others_die() -> Result<()> {
+    let lab = serving(2)?;
+    let (one, two) = (lab.host(1), lab.host(2));
+    says(one, 0, &["drain"], &["h1"])?;
+    wait_for(&lab, "h2 to serve all", || Ok(owns(two) == 1024))?;
+    let watch = ask(&lab)?;
+    two.kill_agent();
+    wait_for(&lab, "h1 to serve all", || Ok(owns(one) == 1024))?;
+    ensure!(problems(one)?.contains("because no other host does"), "{}", one.status()?);
+    two.start_agent()?;
+    wait_for(&lab, "h2 to take over", || Ok(owns(two) == 1024 && owns(one) == 0))?;
+    ensure_served(watch, "a forgotten drain", GAP)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn two_operators_drain_both_hosts_at_once_and_a_reload_leaves_a_drained_one() -> Result<()> {
+    let lab = serving(2)?;
+    let watch = ask(&lab)?;
+    let both = || owns(lab.host(1)) + owns(lab.host(2)) == 1024;
+    thread::scope(|scope| {
+        let drains = lab.hosts().iter().map(|host| scope.spawn(|| host.onemac(&["drain"])));
+        drains.collect::<Vec<_>>().into_iter().for_each(|drain| drop(drain.join()));
+    });
+    thread::sleep(Duration::from_secs(2));
+    ensure!(both(), "{}\n{}", lab.host(1).status()?, lab.host(2).status()?);
+    lab.hosts().iter().try_for_each(|host| says(host, 0, &["resume"], &[]))?;
+    // h2 refuses until it has heard that h1 serves again.
+    wait_for(&lab, "h2 to be drained", || Ok(lab.host(2).onemac(&["drain"])?.code == 0))?;
+    let mut idle = lab.definition().clone();
+    idle.hosts[0].weight = 0;
+    for host in lab.hosts() {
+        host.write_definition(&idle)?;
+        says(host, 0, &["reload"], &[])?;
+    }
+    let weight = |status: &Value| status["hosts"][0]["weight"] == 0;
+    wait_for(&lab, "the new weights", || Ok(weight(&lab.host(2).status()?) && both()))?;
+    thread::sleep(Duration::from_secs(1));
+    ensure!(both());
+    ensure_served(watch, "drains that cross", GAP)
+}
+
+/// `metrics` and `on_event` concern one host alone: hosts that differ in them serve together, and take what concerns all.
+#[test]
+#[ignore = "needs root"]
+fn hosts_differ_in_their_own_keys() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(3).lease(OUTLASTS_A_START))?;
+    lab.start_nameservers()?;
+    let own = "metrics: { listen: \"127.0.0.1:9946\" }\n";
+    let write = |host: &Host, own: &str, weight: u32| {
+        let mut definition = lab.definition().clone();
+        definition.hosts[0].weight = weight;
+        definition.more = own.to_owned();
+        host.write_definition(&definition)
+    };
+    write(lab.host(2), own, 1)?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+
+    // A change of keys that concern one host alone is in force at once.
+    let watch = ask(&lab)?;
+    write(lab.host(1), own, 1)?;
+    says(lab.host(1), 0, &["reload"], &["in force", "only metrics has changed"])?;
+    let lives = lab.hosts().iter().map(Host::incarnation).collect::<Result<Vec<_>>>()?;
+    says(lab.host(1), 0, &["restart"], &["same incarnation"])?;
+    let heavier = || Ok(lab.hosts().iter().map(owns).eq([512, 256, 256]));
+    for (host, own) in lab.hosts().iter().zip([own, own, ""]) {
+        write(host, own, 2)?;
+        says(host, 0, &["reload"], &[])?;
+    }
+    wait_for(&lab, "the new weight", heavier)?;
+
+    // A host that starts anew comes back to the others.
+    ensure!(lab.host(3).stop_agent()?.success());
+    lab.host(3).start_agent()?;
+    wait_for(&lab, "h3 to be back", heavier)?;
+    ensure!(lab.host(1).incarnation()? == lives[0] && lab.host(2).incarnation()? == lives[1]);
+    ensure_served(watch, "changes of one host's own keys", Duration::from_secs(1))
+}

@@ -1,0 +1,97 @@
+//! `onemac apply`: one definition for all hosts, in force on all or on none.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use onemac_test_env::{Lab, Plan, binary};
+
+#[test]
+#[ignore = "needs root"]
+fn a_definition_comes_into_force_on_all_hosts_or_on_none() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(3))?;
+    let former = fs::read_to_string(lab.host(2).definition_path())?;
+    let mut definition = lab.definition().clone();
+    definition.hosts[1].weight = 3;
+    let file = lab.dir().join("new.yaml");
+    let path = file.display().to_string();
+    fs::write(&file, definition.to_string())?;
+    let applied = lab.host(1).onemac(&["apply", &path])?;
+    ensure!(applied.code == 0 && applied.stdout.contains("is in force"), "{applied:?}");
+    ensure!(
+        applied.stdout.starts_with("weights: h2 from 1 to 3\nclients that get another host: "),
+        "{applied:?}"
+    );
+    let weighs = |weight: u32| -> Result<bool> {
+        Ok(lab
+            .hosts()
+            .iter()
+            .all(|host| host.status().is_ok_and(|status| status["hosts"][1]["weight"] == weight)))
+    };
+    lab.wait_until("h2 has its weight everywhere", Duration::from_secs(30), || weighs(3))?;
+    for host in lab.hosts() {
+        let there = fs::read_to_string(host.definition_path())?;
+        let beside = fs::read_to_string(host.definition_path().with_extension("yaml.former"))?;
+        ensure!(
+            (there, beside) == (definition.to_string(), former.clone()),
+            "{} has another file",
+            host.name()
+        );
+    }
+
+    // An owner of the secret on one host must not run commands on the others.
+    definition.hosts[1].weight = 1;
+    definition.more = format!("on_event: [{}]\n", binary()?.display());
+    fs::write(&file, definition.to_string())?;
+    let refused = lab.host(1).onemac(&["apply", &path])?;
+    ensure!(refused.code == 1 && refused.stderr.contains("hosts take none from each other"), "{refused:?}");
+    definition.more = String::new();
+    // One host cannot take the definition, so the others return to theirs.
+    let blocked = lab.host(3).definition_path().with_extension("new");
+    fs::create_dir(&blocked)?;
+    fs::write(&file, definition.to_string())?;
+    let refused = lab.host(1).onemac(&["apply", &path])?;
+    ensure!(refused.code == 1 && refused.stderr.contains("h3 refuses it, so no host uses it"), "{refused:?}");
+    definition.hosts[1].weight = 3;
+    for host in lab.hosts() {
+        let there = fs::read_to_string(host.definition_path())?;
+        ensure!(there == definition.to_string(), "{} has another file", host.name());
+        ensure!(host.status()?["staged"].is_null(), "{} waits with another definition", host.name());
+    }
+    ensure!(weighs(3)?);
+    fs::remove_dir(&blocked)?;
+    lab.wait_settled().map(drop)
+}
+
+/// Two definitions are applied meanwhile, and the agents that know of them are restarted.
+#[test]
+#[ignore = "needs root"]
+fn a_host_that_was_away_gets_the_definition_when_it_returns() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(3))?;
+    ensure!(lab.host(3).stop_agent()?.success());
+    let mut definition = lab.definition().clone();
+    for weight in [2, 3] {
+        definition.hosts[2].weight = weight;
+        lab.host(1).write_definition(&definition)?;
+        let applied = lab.host(1).onemac(&["apply", &lab.host(1).definition_path().display().to_string()])?;
+        ensure!(applied.code == 0 && applied.stdout.contains("h3: not there"), "{applied:?}");
+    }
+    for host in &lab.hosts()[..2] {
+        lab.wait_until("a restart", Duration::from_secs(30), || Ok(host.onemac(&["restart"])?.code == 0))?;
+    }
+    lab.host(3).start_agent()?;
+    let is_in_force = || Ok(lab.host(3).status()?["definition"] == lab.host(1).status()?["definition"]);
+    lab.wait_until("h3 has the definition", Duration::from_secs(30), is_in_force)?;
+    lab.wait_settled()?;
+    ensure!(fs::read_to_string(lab.host(3).definition_path())? == definition.to_string());
+
+    // Its operator's own slip is not overwritten later.
+    ensure!(lab.host(3).stop_agent()?.success());
+    lab.host(3).write_definition(lab.definition())?;
+    lab.host(3).start_agent()?;
+    let waits = || Ok(lab.host(3).status()?["problems"].to_string().contains("(it differs in: hosts)"));
+    lab.wait_until("h3 waits", Duration::from_secs(30), waits)?;
+    std::thread::sleep(Duration::from_secs(1));
+    ensure!(fs::read_to_string(lab.host(3).definition_path())? == lab.definition().to_string());
+    Ok(())
+}

@@ -1,0 +1,281 @@
+//! Connections of director mode survive changes of the servers, together with other trouble.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
+use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpStream};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use onemac_test_env::frames::{Injector, mac};
+use onemac_test_env::{Lab, Plan, RealServer, Server, addr, client_v4, client_v6, connect_from};
+use onemac_testkit::frames::{ACK, ethernet_ip, tcp_packet};
+use socket2::SockRef;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+const PORT: u16 = 5300;
+/// The first two real servers, on the clients' segment and behind the directors.
+const ON_LAN: [&str; 2] = ["192.0.2.151", "192.0.2.152"];
+const BEHIND: [&str; 2] = ["10.77.0.151", "10.77.0.152"];
+
+/// Connection whose server has sent its name.
+struct Reader {
+    client: IpAddr,
+    server: String,
+    connection: BufReader<TcpStream>,
+}
+
+impl Reader {
+    fn come(client: IpAddr, port: u16) -> Result<Self> {
+        let vip: IpAddr = if client.is_ipv4() { addr::VIP4.into() } else { addr::VIP6.into() };
+        let mut connection = BufReader::new(connect_from(client, SocketAddr::new(vip, port), PATIENCE)?);
+        let mut server = String::new();
+        connection.read_line(&mut server)?;
+        Ok(Reader { client, server: server.trim().into(), connection })
+    }
+
+    fn fetch(&mut self, bytes: usize) -> std::io::Result<()> {
+        writeln!(self.connection.get_mut(), "{bytes}")?;
+        self.connection.read_exact(&mut vec![0; bytes])
+    }
+}
+
+fn fetch_all(readers: &mut [Reader], bytes: usize) -> Result<()> {
+    for reader in readers {
+        let fetched = reader.fetch(bytes);
+        fetched.with_context(|| format!("the connection of {} to {} broke", reader.client, reader.server))?;
+    }
+    Ok(())
+}
+
+/// A service whose checks are quick, with these keys in `backends` and these servers.
+fn service(port: u16, keys: &str, servers: &[&str]) -> String {
+    let servers: String = servers.iter().map(|address| format!("{{ address: \"{address}\" }}, ")).collect();
+    format!(
+        "  - {{ name: to-{port}, ports: [{port}], backends: {{ engine: nft, {keys}, \
+         check: {{ type: tcp, interval: 500ms, timeout: 500ms }}, servers: [{servers}] }} }}\n"
+    )
+}
+
+/// Starts the directors of these services, and machines that serve [`PORT`] and the next port.
+fn start(mut plan: Plan, services: &[String], machines: u8) -> Result<(Lab, Vec<RealServer>, Vec<Server>)> {
+    plan.definition.more = format!("services:\n{}", services.concat());
+    let lab = Lab::build(&plan)?;
+    let plug = if plan.gossip_network { RealServer::start_behind } else { RealServer::start };
+    let machines = (1..=machines).map(|n| plug(&lab, n)).collect::<Result<Vec<_>>>()?;
+    if !plan.gossip_network {
+        machines.iter().try_for_each(RealServer::hold_vips)?;
+    }
+    let serve = |machine: &RealServer| {
+        let everywhere = [addr::VIP4.into(), addr::VIP6.into(), machine.v4(), machine.v6()];
+        [PORT, PORT + 1].map(|port| Server::start(machine.netns(), &machine.name(), &everywhere, port))
+    };
+    let servers = machines.iter().flat_map(serve).collect::<Result<Vec<_>>>()?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    Ok((lab, machines, servers))
+}
+
+/// Connects these clients, again and again until that many servers have some of them.
+fn connect(lab: &Lab, clients: &[IpAddr], port: u16, servers: usize) -> Result<Vec<Reader>> {
+    let mut readers: Vec<Reader> = Vec::new();
+    lab.wait_until("every server to have clients", PATIENCE, || {
+        readers =
+            lab.clients().within(|| clients.iter().map(|client| Reader::come(*client, port)).collect())?;
+        Ok(readers.iter().map(|reader| &reader.server).collect::<BTreeSet<_>>().len() == servers)
+    })?;
+    Ok(readers)
+}
+
+fn drain(lab: &Lab, server: &str, port: u16) -> Result<()> {
+    let drained = lab.host(1).onemac(&["backend", "drain", server, "--service", &format!("to-{port}")])?;
+    ensure!(drained.code == 0, "{drained:?}");
+    Ok(())
+}
+
+/// Waits until a map of a host's table of this family has a connection.
+fn wait_remembered(lab: &Lab, host: usize, family: &str, map: &str) -> Result<()> {
+    let list = || lab.host(host).netns().run("nft", &["list", "map", family, "onemac", map]);
+    lab.wait_until(&format!("a connection in {map} of h{host}"), PATIENCE, || Ok(list()?.contains(" : 0x")))
+        .map(drop)
+}
+
+/// The answers meet a narrow link: the router's error messages must find the server, to which no hash leads any more. Then the
+/// director of the connections dies.
+#[test]
+#[ignore = "needs root"]
+fn connections_to_a_drained_server_survive_a_narrow_way_and_a_director() -> Result<()> {
+    let plan = Plan { narrow_mtu: Some(1300), ..Plan::hosts(2).lease("2s") };
+    let v6 = ["2001:db8:0:1::2:1", "2001:db8:0:1::2:2", "2001:db8:0:1::2:3"];
+    let servers = [&ON_LAN[..], &["192.0.2.153"], &v6].concat();
+    let (lab, _machines, _servers) = start(plan, &[service(PORT, "method: direct", &servers)], 3)?;
+    let mut readers = connect(&lab, &[client_v4(30), client_v6(30)].concat(), PORT, 3)?;
+    drain(&lab, ON_LAN[0], PORT)?;
+    drain(&lab, v6[0], PORT)?;
+    for (host, map) in [(1, "inherited4"), (1, "inherited6"), (2, "inherited4"), (2, "inherited6")] {
+        wait_remembered(&lab, host, "netdev", map)?;
+    }
+    fetch_all(&mut readers, 100_000)?;
+    lab.host(1).power_off()?;
+    lab.wait_settled()?;
+    fetch_all(&mut readers, 10_000)?;
+
+    // A machine that is gone cannot reset its connections: the directors must.
+    lab.switch().netns().ip("link set s2 down")?;
+    for reader in readers.iter_mut().filter(|reader| reader.server == "s2") {
+        let ended = reader.fetch(10_000).err().map(|error| error.kind());
+        ensure!(ended == Some(ErrorKind::ConnectionReset), "{} was told {ended:?}", reader.client);
+    }
+    fetch_all(&mut readers.into_iter().filter(|reader| reader.server != "s2").collect::<Vec<_>>(), 10_000)
+}
+
+/// Clients go on asking, and so does the kernel for the MAC address: no answer must count as silence all the same.
+#[test]
+#[ignore = "needs root"]
+fn clients_of_a_dead_machine_are_told_with_nat() -> Result<()> {
+    let plan = Plan { gossip_network: true, ..Plan::hosts(2).lease("2s") };
+    let by_gateway =
+        service(PORT, "method: nat, gateway: { address: 10.77.0.254, interface: eth1 }", &BEHIND);
+    let (lab, _machines, _servers) =
+        start(plan, &[by_gateway, service(PORT + 1, "method: nat, snat: true", &BEHIND)], 2)?;
+    for port in [PORT, PORT + 1] {
+        let mut readers = connect(&lab, &client_v4(30), port, 2)?;
+        lab.switch().netns().ip("link set s2 down")?;
+        for reader in &mut readers {
+            writeln!(reader.connection.get_mut(), "10")?;
+        }
+        for mut reader in readers {
+            let told = reader.connection.read_exact(&mut [0; 10]).map_err(|error| error.kind());
+            let wanted = if reader.server == "s2" { Err(ErrorKind::ConnectionReset) } else { Ok(()) };
+            ensure!(told == wanted, "port {port}: {} was told {told:?} of {}", reader.client, reader.server);
+        }
+        lab.switch().netns().ip("link set s2 up")?;
+    }
+
+    // The same where another director, which has died, has told of the connections.
+    let wait_backends = |what: &str, is_so: &dyn Fn(&serde_json::Value) -> bool| {
+        lab.wait_until(what, PATIENCE, || {
+            let all = lab.hosts().iter().map(|host| host.status()).collect::<Result<Vec<_>>>()?;
+            let mut services =
+                all.iter().flat_map(|status| status["services"].as_array().into_iter().flatten());
+            Ok(services.all(|service| service["backends"].as_array().is_none_or(|all| all.iter().all(is_so))))
+        })
+    };
+    wait_backends("all servers to be healthy", &|server| server["healthy"] == true)?;
+    lab.host(2).netns().run("nft", &["flush", "map", "inet", "onemac", "inherited4"])?;
+    let mut readers = connect(&lab, &client_v4(30), PORT, 2)?;
+    [PORT, PORT + 1].into_iter().try_for_each(|port| drain(&lab, BEHIND[1], port))?;
+    wait_backends("a drained server", &|s| (s["weight"] == 0) == (s["address"] == "10.77.0.152"))?;
+    wait_remembered(&lab, 2, "inet", "inherited4")?;
+    lab.host(1).power_off()?;
+    lab.wait_settled()?;
+    fetch_all(&mut readers, 10)?;
+    lab.switch().netns().ip("link set s2 down")?;
+    for reader in readers.iter_mut().filter(|reader| reader.server == "s2") {
+        let ended = reader.fetch(10).err().map(|error| error.kind());
+        ensure!(ended == Some(ErrorKind::ConnectionReset), "{} was told {ended:?}", reader.client);
+    }
+    Ok(())
+}
+
+/// The machine lives, and so do its connections, but the operator wants clients to leave a server that fails its check.
+#[test]
+#[ignore = "needs root"]
+fn clients_of_an_ill_server_are_let_go_where_that_is_wanted() -> Result<()> {
+    let services = [(PORT, "method: direct"), (PORT + 1, "method: nat, snat: true")]
+        .map(|(port, method)| service(port, &format!("{method}, inhibit_on_failure: false"), &ON_LAN));
+    let (lab, _machines, mut servers) = start(Plan::hosts(2).lease("2s"), &services, 2)?;
+    for port in [PORT + 1, PORT] {
+        let mut readers = connect(&lab, &client_v4(30), port, 2)?;
+        // The second machine accepts nobody at this port any more, and goes on with those that it has.
+        servers.pop();
+        for reader in &mut readers {
+            let mut told = reader.fetch(10);
+            lab.wait_until("the clients of s2 alone to be told", PATIENCE, || {
+                if reader.server == "s2" && told.is_ok() {
+                    told = reader.fetch(10);
+                }
+                Ok(told.is_err() == (reader.server == "s2"))
+            })?;
+            let told = told.map_err(|error| error.kind());
+            ensure!(told.is_ok() || told == Err(ErrorKind::ConnectionReset), "{}: {told:?}", reader.client);
+        }
+    }
+    Ok(())
+}
+
+/// Clients that have said all that they had to say still read, and their director dies.
+#[test]
+#[ignore = "needs root"]
+fn half_closed_connections_to_a_drained_server_survive_a_director() -> Result<()> {
+    const BYTES: usize = 1_000_000;
+    let (lab, _machines, _servers) =
+        start(Plan::hosts(2).lease("2s"), &[service(PORT, "method: direct", &ON_LAN)], 2)?;
+    let mut readers = connect(&lab, &client_v4(40), PORT, 2)?;
+    for reader in &mut readers {
+        let stream = reader.connection.get_mut();
+        // Most of the answer waits at the server.
+        SockRef::from(&*stream).set_recv_buffer_size(16_384)?;
+        writeln!(stream, "{BYTES}")?;
+        stream.shutdown(Shutdown::Write)?;
+    }
+    drain(&lab, ON_LAN[0], PORT)?;
+    wait_remembered(&lab, 2, "netdev", "inherited4")?;
+    lab.host(1).power_off()?;
+    lab.wait_settled()?;
+    // All at once: one after the other, the last ones would be silent for minutes on a busy machine.
+    let read = |reader: &mut Reader| {
+        let read = reader.connection.read_exact(&mut vec![0; BYTES]);
+        read.with_context(|| format!("the connection of {} to {} broke", reader.client, reader.server))
+    };
+    thread::scope(|scope| {
+        let all: Vec<_> = readers.iter_mut().map(|reader| scope.spawn(move || read(reader))).collect();
+        all.into_iter().try_for_each(|reader| reader.join().expect("no panic"))
+    })
+}
+
+/// A client sends its first segment again and again, and conntrack would send each to the server that got the first.
+#[test]
+#[ignore = "needs root"]
+fn clients_that_connect_as_a_server_dies_get_another_one_with_nat() -> Result<()> {
+    let services = [service(PORT, "method: nat, snat: true", &ON_LAN)];
+    let (lab, machines, _servers) = start(Plan::hosts(2).lease("2s"), &services, 2)?;
+    let clients = client_v4(20);
+    connect(&lab, &clients, PORT, 2)?;
+    // The machine still answers ARP, so it is not taken for gone.
+    machines[1]
+        .netns()
+        .run("nft", &["table ip dead { chain in { type filter hook input priority 0; drop; }; }"])?;
+    let come = |client: &IpAddr| lab.clients().within(|| Reader::come(*client, PORT));
+    thread::scope(|scope| {
+        let all: Vec<_> = clients.iter().map(|client| scope.spawn(|| come(client))).collect();
+        all.into_iter().try_for_each(|client| client.join().expect("no panic").map(drop))
+    })
+}
+
+/// The first map of connections is full of others, and then a server is drained.
+#[test]
+#[ignore = "needs root"]
+fn connections_beyond_the_first_map_survive_a_drain() -> Result<()> {
+    const FIRST_MAP: u32 = 131_072;
+    let services = [service(PORT, "method: direct", &ON_LAN)];
+    let (lab, machines, _servers) = start(Plan::hosts(1).lease("5s"), &services, 2)?;
+    // The other clients do not exist: nobody is to answer them.
+    let deaf =
+        "table ip deaf { chain in { type filter hook input priority 0; ip saddr 198.19.0.0/16 drop; }; }";
+    machines.iter().try_for_each(|machine| machine.netns().run("nft", &[deaf]).map(drop))?;
+    connect(&lab, &client_v4(20), PORT, 2)?;
+    let wire = Injector::open(lab.switch().netns(), &lab.host(1).port())?;
+    for n in 0..FIRST_MAP {
+        let client = (Ipv4Addr::new(198, 19, 0, n as u8), 1024 + (n >> 8) as u16);
+        let packet = tcp_packet(client.into(), (addr::VIP4, PORT).into(), ACK, &[]);
+        let frame = ethernet_ip(mac(addr::CLUSTER_MAC), mac(addr::ROUTER_MAC), &packet);
+        // A connection is remembered for long from its second segment on.
+        (0..2).try_for_each(|_| wire.send(&frame))?;
+    }
+    let mut readers = connect(&lab, &client_v4(60), PORT, 2)?;
+    wait_remembered(&lab, 1, "netdev", "more_connections4")?;
+    drain(&lab, ON_LAN[0], PORT)?;
+    connect(&lab, &client_v4(60), PORT, 1)?;
+    fetch_all(&mut readers, 10)
+}

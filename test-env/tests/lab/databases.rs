@@ -1,0 +1,170 @@
+//! A pair of PostgreSQL servers behind one address: the replica follows the address, and there is one writer at a time.
+
+use std::fs;
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::{Child, ChildStdin, Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use onemac_test_env::{Host, Lab, Netns, Plan, addr};
+
+const PATIENCE: Duration = Duration::from_secs(120);
+const CONFIGURATION: &str = "listen_addresses = '*'\nfsync = off\nshared_buffers = 16MB\nmax_connections = 20\n\
+    wal_receiver_timeout = 5s\nwal_retrieve_retry_interval = 500ms\n";
+
+/// Directory of Debian's server programs.
+fn programs() -> Result<PathBuf> {
+    let versions = fs::read_dir("/usr/lib/postgresql").context("the package postgresql is missing")?;
+    let newest = versions.filter_map(|entry| Some(entry.ok()?.path())).max();
+    Ok(newest.context("the package postgresql has no programs")?.join("bin"))
+}
+
+/// The server of one host. Dropping it ends the server.
+struct Database<'a> {
+    host: &'a Host,
+    data: String,
+    /// Directory of the socket.
+    at: String,
+}
+
+impl Database<'_> {
+    /// Runs one of the server's programs as the user that owns the data.
+    fn run(&self, program: &str, arguments: &[&str]) -> Result<String> {
+        let program = programs()?.join(program).display().to_string();
+        let words = [&["-u", "postgres", "--", &program], arguments].concat();
+        self.host.netns().run("runuser", &words)
+    }
+
+    fn new(host: &Host) -> Result<Database<'_>> {
+        let data = host.dir().join("postgresql");
+        fs::create_dir(&data)?;
+        let data = data.display().to_string();
+        host.netns().run("chown", &["postgres:", &data])?;
+        Ok(Database { host, at: data.clone(), data: format!("{data}/data") })
+    }
+
+    fn create(&self) -> Result<()> {
+        self.run("initdb", &["-D", &self.data, "-A", "trust", "--no-sync"])?;
+        let more = format!("{}/postgresql.auto.conf", self.data);
+        fs::write(more, format!("{CONFIGURATION}unix_socket_directories = '{}'\n", self.at))?;
+        let hosts = "local all all trust\nhost all all all trust\nhost replication all all trust\n";
+        Ok(fs::write(format!("{}/pg_hba.conf", self.data), hosts)?)
+    }
+
+    /// Copies the database of whoever serves the shared address, and goes on to follow that address.
+    fn copy(&self) -> Result<()> {
+        let from = ["-h", &addr::VIP4.to_string(), "-D", &self.data, "-R", "-c", "fast", "--no-sync"]
+            .map(str::to_owned);
+        self.run("pg_basebackup", &from.each_ref().map(String::as_str))?;
+        let mut more =
+            fs::OpenOptions::new().append(true).open(format!("{}/postgresql.auto.conf", self.data))?;
+        Ok(writeln!(more, "unix_socket_directories = '{}'", self.at)?)
+    }
+
+    fn start(&self) -> Result<()> {
+        let log = format!("{}.log", self.data);
+        let started = self.run("pg_ctl", &["-D", &self.data, "-l", &log, "-t", "100", "-w", "start"]);
+        started.map(drop).with_context(|| fs::read_to_string(&log).unwrap_or_default())
+    }
+
+    /// Asks this very server.
+    fn ask(&self, sql: &str) -> Result<String> {
+        let said = self.run("psql", &["-h", &self.at, "-Atc", sql])?;
+        Ok(said.trim().to_owned())
+    }
+
+    fn has(&self, row: &str) -> Result<bool> {
+        Ok(self.ask(&format!("select count(*) from said where what = '{row}'"))? == "1")
+    }
+}
+
+impl Drop for Database<'_> {
+    fn drop(&mut self) {
+        let _ = self.run("pg_ctl", &["-D", &self.data, "-m", "immediate", "stop"]);
+    }
+}
+
+fn psql(netns: &Netns) -> Result<Command> {
+    let mut psql = netns.command(&programs()?.join("psql").display().to_string());
+    psql.args(["-h", &addr::VIP4.to_string(), "-U", "postgres", "-v", "ON_ERROR_STOP=1", "-qAt"]);
+    psql.env("PGCONNECT_TIMEOUT", "5");
+    Ok(psql)
+}
+
+/// Writes a row by the shared address, in a new connection.
+fn write(netns: &Netns, row: &str) -> Result<bool> {
+    let sql = format!("insert into said values ('{row}')");
+    Ok(psql(netns)?.args(["-c", &sql]).stderr(Stdio::null()).status()?.success())
+}
+
+/// A client's connection that stays open.
+struct Session {
+    psql: Child,
+    input: ChildStdin,
+}
+
+impl Session {
+    fn open(netns: &Netns) -> Result<Self> {
+        let mut psql = psql(netns)?.stdin(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+        let input = psql.stdin.take().context("psql has no input")?;
+        Ok(Self { psql, input })
+    }
+
+    fn write(&mut self, row: &str) -> Result<()> {
+        Ok(writeln!(self.input, "insert into said values ('{row}');")?)
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_replica_follows_the_shared_address_and_there_is_one_writer() -> Result<()> {
+    let mut plan = Plan::hosts(2).lease("3s");
+    plan.definition.more = "services:\n  - { name: db, ports: [5432], mode: single, hosts: [h1, h2], cut_connections: true, check: { \
+                            type: tcp, interval: 3s, timeout: 3s } }\n"
+        .into();
+    let lab = Lab::build(&plan)?;
+    let (first, second) = (Database::new(lab.host(1))?, Database::new(lab.host(2))?);
+    first.create()?;
+    first.start()?;
+    first.ask("create table said (what text)")?;
+    lab.start_agents()?;
+    let client = lab.neighbour();
+    lab.wait_until("a client to write", PATIENCE, || write(client, "first"))?;
+    second.copy()?;
+    second.start()?;
+    ensure!(write(client, "second")?, "a new client cannot write");
+    lab.wait_until("the replica to follow", PATIENCE, || second.has("second"))?;
+
+    // The service leaves a living host. Its clients must not write there any more.
+    let mut session = Session::open(client)?;
+    session.write("by the session")?;
+    lab.wait_until("the session to write", PATIENCE, || second.has("by the session"))?;
+    lab.wait_until("the other host to be well, so that the service may leave", PATIENCE, || {
+        Ok(lab.host(1).onemac(&["drain", "--service", "db"])?.code == 0)
+    })?;
+    let reads = |sql: &str| -> Result<Vec<u8>> { Ok(psql(client)?.args(["-c", sql]).output()?.stdout) };
+    lab.wait_until("the address to lead to the replica", PATIENCE, || {
+        Ok(reads("select pg_is_in_recovery()")? == b"t\n")
+    })?;
+    second.run("pg_ctl", &["-D", &second.data, "-w", "promote"])?;
+    lab.wait_until("a client to write to the other host", PATIENCE, || write(client, "third"))?;
+    ensure!(second.has("third")? && !first.has("third")?, "the former writer is still asked");
+    // It may fail here already: the connection was reset.
+    let _ = session.write("too late");
+    drop(session.input);
+    let ended = session.psql.wait()?;
+    ensure!(!ended.success(), "the old session still writes");
+    ensure!(!first.has("too late")? && !second.has("too late")?, "two hosts were written to");
+
+    // The former writer becomes the replica of whoever serves.
+    first.run("pg_ctl", &["-D", &first.data, "-m", "immediate", "stop"])?;
+    fs::remove_dir_all(&first.data)?;
+    first.copy()?;
+    first.start()?;
+    let resumed = lab.host(1).onemac(&["resume", "--service", "db"])?;
+    ensure!(resumed.code == 0, "{resumed:?}");
+    ensure!(write(client, "fourth")?, "a new client cannot write");
+    lab.wait_until("the former writer to follow", PATIENCE, || first.has("fourth"))?;
+    Ok(())
+}

@@ -1,0 +1,216 @@
+//! `onemac doctor`: no finding for a healthy cluster, and for each of several broken machines the finding that names the fault.
+
+use std::net::UdpSocket;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use onemac_test_env::{Host, Lab, Plan, addr};
+use serde_json::Value;
+
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Returns the doctor's exit code and its report about a host.
+fn examine(host: &Host, arguments: &[&str]) -> Result<(i32, Value)> {
+    let ended = host.onemac(&[&["doctor", "--json"], arguments].concat())?;
+    let report = serde_json::from_str(&ended.stdout).with_context(|| format!("{ended:?}"))?;
+    Ok((ended.code, report))
+}
+
+/// Returns the doctor's report before the first start of this host.
+fn before_start(host: &Host) -> Result<(i32, Value)> {
+    let file = host.definition_path().display().to_string();
+    examine(host, &[&file, "--host", &host.name()])
+}
+
+fn bad(report: &Value) -> Vec<&Value> {
+    report["findings"].as_array().into_iter().flatten().filter(|finding| finding["bad"] == true).collect()
+}
+
+/// Fails unless there is a bad finding with all these words, and code 1.
+fn finds((code, report): (i32, Value), words: &[&str]) -> Result<()> {
+    let has = |finding: &&&Value| words.iter().all(|word| finding.to_string().contains(word));
+    ensure!(code == 1 && bad(&report).iter().any(|f| has(&f)), "no {words:?} in {code} {report:#}");
+    Ok(())
+}
+
+fn is_content((code, report): (i32, Value)) -> Result<()> {
+    ensure!(code == 0 && bad(&report).is_empty(), "{code} {report:#}");
+    for finding in report["findings"].as_array().context("no findings")? {
+        let said = |key: &str| finding[key].as_str().is_some_and(|text| !text.is_empty());
+        ensure!(said("what") && said("why") && said("do"), "{finding}");
+    }
+    ensure!(report["sees"].is_object());
+    Ok(())
+}
+
+const SERVICES: &str = "services:\n  - { name: dns, ports: [53], protocols: [udp, tcp] }\n";
+
+#[test]
+#[ignore = "needs root"]
+fn a_healthy_cluster_is_healthy_and_a_dead_host_is_not() -> Result<()> {
+    let mut plan = Plan::hosts(3);
+    plan.definition.more = SERVICES.into();
+    let lab = Lab::build(&plan)?;
+    let host = lab.host(1);
+    let (code, report) = examine(host, &[])?;
+    ensure!(code == 3 && bad(&report)[0]["what"] == "no agent runs here", "{code} {report:#}");
+    is_content(before_start(host)?)?;
+
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    let mut last = Value::Null;
+    let content = lab.wait_until("a doctor without objections", PATIENCE, || {
+        let (code, report) = examine(host, &[])?;
+        last = report;
+        Ok(code == 0)
+    });
+    content.with_context(|| format!("{last:#}"))?;
+    is_content(examine(host, &[])?)?;
+    // The doctor is also content with the file that the agent runs with.
+    is_content(before_start(host)?)?;
+    let text = host.onemac(&["doctor"])?.stdout;
+    ensure!(text.contains("ok  the agent answers: host h1 of cluster lab"), "{text}");
+
+    host.netns()
+        .run("nft", &["table inet f { chain i { type filter hook input priority 0; policy drop; }; }"])?;
+    let closed = examine(host, &[])?;
+    finds(closed.clone(), &["gossip from h2", "inet f i", "udp dport 7946"])?;
+    finds(closed, &["every client of dns", "tcp dport 53"])?;
+    host.netns().run("nft", &["delete table inet f"])?;
+
+    std::fs::write(host.definition_path(), "cluster: [")?;
+    finds(examine(host, &[])?, &["could not start again", "cluster.yaml"])?;
+    host.write_definition(lab.definition())?;
+
+    lab.host(3).kill_agent();
+    let is_missed = || Ok(finds(examine(host, &[])?, &["h3 is gone", "check that machine"]).is_ok());
+    lab.wait_until("h3 to be missed", PATIENCE, is_missed)?;
+    Ok(())
+}
+
+/// Operators ask the doctor only after something has gone wrong.
+#[test]
+#[ignore = "needs root"]
+fn an_agent_says_by_itself_what_takes_its_clients() -> Result<()> {
+    // A program must be started, and its reports must arrive, within a lease.
+    let mut plan = Plan::hosts(2).lease("10s");
+    plan.definition.more = SERVICES.into();
+    let lab = Lab::build(&plan)?;
+    let host = lab.host(1).netns();
+    let closed = "table inet mine { chain in { type filter hook input priority 0; udp dport 53 drop; }; }";
+    host.run("nft", &[closed])?;
+    lab.start_agents()?;
+    // Before the agents have started, they would refuse this.
+    lab.wait_settled()?;
+    host.ip(&format!("link add other type veth peer name there\naddr add {}/32 dev other", addr::VIP4))?;
+    lab.wait_until("the agent to say it", 3 * PATIENCE, || {
+        let warnings = lab.host(1).status()?["warnings"].to_string();
+        for words in ["drops every client of dns", "already on this host's device other"] {
+            ensure!(warnings.contains(words), "{warnings}");
+        }
+        Ok(true)
+    })?;
+    lab.wait_until("the other one to say it of the first", PATIENCE, || {
+        let status = lab.host(2).status()?;
+        let warnings = status["warnings"].as_array().into_iter().flatten();
+        let told: Vec<&str> = warnings.filter_map(|warning| warning["what"].as_str()).collect();
+        ensure!(told.len() == 2 && told.iter().all(|what| what.starts_with("h1: ")), "{told:?}");
+        Ok(true)
+    })?;
+    finds(examine(lab.host(1), &[])?, &["already on this host's device other"])?;
+
+    // A continuing agent does not end because of it: its connections would break.
+    let restarted = lab.host(1).onemac(&["restart"])?;
+    ensure!(restarted.code == 0 && restarted.stdout.contains("same incarnation"), "{restarted:?}");
+    lab.host(1).kill_agent();
+    lab.host(1).start_agent()?;
+    lab.wait_settled()?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn timeouts_of_conntrack_that_break_quiet_clients_in_moves_are_named() -> Result<()> {
+    let mut plan = Plan::hosts(2);
+    plan.definition.more =
+        format!("{SERVICES}  - {{ name: vpn, ports: [1194], protocols: [udp], track: sessions }}\n");
+    let lab = Lab::start(&plan)?;
+    let host = lab.host(1);
+    for name in ["tcp_timeout_established", "udp_timeout_stream"] {
+        let setting = format!("net.netfilter.nf_conntrack_{name}");
+        ensure!(!host.onemac(&["status"])?.stdout.contains(&setting));
+        host.netns().sysctl(&[(&setting, "5")])?;
+        let report = examine(host, &[])?.1.to_string();
+        ensure!(report.contains("silent for 5 s") && report.contains(&setting), "{report}");
+        ensure!(host.onemac(&["status"])?.stdout.contains(&setting));
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn what_would_go_wrong_is_said_before_the_first_start() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(3))?;
+    let [first, second, third] = [1, 2, 3].map(|number| lab.host(number));
+    let vip = addr::VIP4;
+
+    // The wrong host, and a port that is in use.
+    let file = first.definition_path().display().to_string();
+    finds(examine(first, &[&file, "--host", "h2"])?, &["no address", "--host"])?;
+    let taken = first.netns().within(|| Ok(UdpSocket::bind((first.v4(), 7946))?))?;
+    finds(before_start(first)?, &["cannot listen for gossip", "ss -ulpn"])?;
+    drop(taken);
+
+    // A secret that every user can read, and a shared address on another device.
+    let secret = std::fs::read_to_string(first.dir().join("secret.key"))?;
+    second.write_secret(secret.trim(), 0o644)?;
+    second.netns().ip(&format!("addr add {vip}/32 dev eth0"))?;
+    let found = before_start(second)?;
+    finds(found.clone(), &["secret", "chmod 600"])?;
+    finds(found, &["shared address", "ip addr del"])?;
+    // Another host notices that address on the wire.
+    finds(before_start(third)?, &["already used by", &second.mac()])?;
+    second.netns().ip(&format!("addr del {vip}/32 dev eth0"))?;
+
+    // A reverse-path check that drops clients.
+    third.netns().sysctl(&[("net.ipv4.conf.eth0.rp_filter", "1"), ("net.ipv4.conf.all.rp_filter", "1")])?;
+    third.netns().ip("link add uplink type veth peer name far\nlink set uplink up\nlink set far up\n\
+                      addr add 203.0.113.9/24 dev uplink\nroute replace default via 203.0.113.1 dev uplink")?;
+    finds(before_start(third)?, &["reverse path", "rp_filter=2"])?;
+
+    // A device that does not exist.
+    let mut other = lab.definition().clone();
+    other.hosts[2].interface = "eth9".into();
+    third.write_definition(&other)?;
+    finds(before_start(third)?, &["eth9", "interface"])?;
+
+    // An unreadable definition is wrong usage.
+    std::fs::write(third.definition_path(), "cluster: [")?;
+    let ended = third.onemac(&["doctor", &third.definition_path().display().to_string()])?;
+    ensure!(ended.code == 2, "{ended:?}");
+    Ok(())
+}
+
+/// Docker and Kubernetes make this setting, which is harmless unless the service device is a bridge.
+#[test]
+#[ignore = "needs root"]
+fn a_bridge_that_shows_its_frames_to_the_firewall_is_named() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(2))?;
+    let host = lab.host(1);
+    host.netns().ip("link add br0 type bridge\nlink set eth0 master br0\nlink set br0 up\n")?;
+    let mut definition = lab.definition().clone();
+    definition.hosts[0].interface = "br0".into();
+    host.write_definition(&definition)?;
+    let tells = || -> Result<bool> {
+        let (_, report) = before_start(host)?;
+        Ok(bad(&report).iter().any(|finding| finding.to_string().contains("the bridge br0 shows its frames")))
+    };
+    host.netns().run(
+        "sysctl",
+        &["-qw", "net.bridge.bridge-nf-call-iptables=0", "net.bridge.bridge-nf-call-ip6tables=0"],
+    )?;
+    ensure!(!tells()?, "it is off");
+    host.netns().run("sysctl", &["-qw", "net.bridge.bridge-nf-call-iptables=1"])?;
+    ensure!(tells()?, "it is on");
+    Ok(())
+}

@@ -1,0 +1,286 @@
+//! All-active NAT: every director translates for its own clients, and the real servers behind them have one gateway, which
+//! all directors share.
+
+use std::io::{Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+use onemac_test_env::web::Visitors;
+use onemac_test_env::{
+    GATEWAY4, GATEWAY6, Host, Lab, Plan, RealServer, Server, addr, ask_udp, client_v4, client_v6,
+    connect_from, fetch_tcp, owned_slices,
+};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Definition with the service `web`, over IPv4.
+const EXAMPLE: &str = include_str!("../../../examples/all-active-nat.yaml");
+const SERVERS: u8 = 2;
+/// First of four ports of servers that send when they have news. One service has two; two services lead to the same port of
+/// one server each.
+const NEWS: u16 = 5302;
+/// MAC address of the gateway in a lab.
+const GATEWAY_MAC: &str = "06:bf:c0:00:02:35";
+
+/// Returns a service of one IP version with real servers behind the directors.
+fn service(name: &str, port: u16, gateway: IpAddr, server: impl Fn(u8) -> String) -> String {
+    // A listener for news would never accept the connections of health checks.
+    let (checked, ports) = match port {
+        NEWS => (5300, format!("{NEWS}, {}", NEWS + 1)),
+        _ => (port, port.to_string()),
+    };
+    let servers: String = (1..=SERVERS).map(|n| format!("{{ address: \"{}\" }}, ", server(n))).collect();
+    format!(
+        "  - {{ name: {name}, ports: [{ports}], protocols: [tcp, udp], backends: {{ method: nat, \
+         gateway: {{ address: \"{gateway}\", interface: eth1 }}, \
+         check: {{ type: tcp, port: {checked}, interval: 500ms, timeout: 500ms }}, servers: [{servers}] }} }}\n"
+    )
+}
+
+fn wait_healthy(lab: &Lab, hosts: &[usize]) -> Result<()> {
+    lab.wait_until("the servers to be healthy", PATIENCE, || {
+        for host in hosts {
+            let status = lab.host(*host).status()?;
+            let services = status["services"].as_array().context("no services")?;
+            let backends = services.iter().filter_map(|service| service["backends"].as_array()).flatten();
+            let ill: Vec<_> = backends.filter(|backend| backend["healthy"] != true).collect();
+            ensure!(ill.is_empty(), "h{host}: {ill:?}");
+        }
+        Ok(true)
+    })
+    .map(drop)
+}
+
+/// Waits until every director has its share: one whose servers were unhealthy a moment ago, or that clients did not reach, gets
+/// it back a little later.
+fn wait_shared(lab: &Lab) -> Result<()> {
+    let share = u64::from(lab.definition().slices) / lab.hosts().len() as u64;
+    lab.wait_until("every director to have its share", PATIENCE, || {
+        let owned =
+            lab.hosts().iter().map(|host| owned_slices(&host.status()?)).collect::<Result<Vec<_>>>()?;
+        ensure!(owned.iter().all(|owned| *owned >= share), "{owned:?}");
+        Ok(true)
+    })?;
+    lab.wait_settled().map(drop)
+}
+
+/// Returns the number of real servers' connections through a director.
+fn carried(lab: &Lab, host: usize) -> Result<u64> {
+    let status = lab.host(host).status()?;
+    let services = status["services"].as_array().context("no services")?;
+    let backends = services.iter().filter_map(|service| service["backends"].as_array()).flatten();
+    Ok(backends.filter_map(|backend| backend["connections"].as_u64()).sum())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn every_director_translates_and_the_servers_have_one_gateway() -> Result<()> {
+    let mut plan = Plan { gossip_network: true, ..Plan::hosts(3).lease("2s") };
+    let v4 = |n: u8| format!("10.77.0.{}", 150 + n);
+    let v6 = |n: u8| format!("2001:db8:77::2:{n}");
+    let (_, web) = EXAMPLE.split_once("\nservices:\n").context("no services")?;
+    plan.definition.more = format!(
+        "services:\n{web}{}{}{}",
+        service("web6", 8080, GATEWAY6.into(), v6),
+        service("echo", 5300, GATEWAY4.into(), v4),
+        service("news", NEWS, GATEWAY4.into(), v4),
+    );
+    for (port, server) in [(NEWS + 2, 1), (NEWS + 3, 2)] {
+        plan.definition.more += &format!(
+            "  - {{ name: news-{server}, ports: [{port}], backends: {{ method: nat, gateway: {{ address: {GATEWAY4}, \
+             interface: eth1 }}, check: {{ type: tcp, port: 5300 }}, servers: [{{ address: {}, port: {} }}] }} }}\n",
+            v4(server),
+            NEWS + 2
+        );
+    }
+    let lab = Lab::build(&plan)?;
+    let servers = (1..=SERVERS).map(|n| RealServer::start_behind(&lab, n)).collect::<Result<Vec<_>>>()?;
+    let echo = |server: &RealServer| Server::start(server.netns(), &server.name(), &[server.v4()], 5300);
+    let _echoes = servers.iter().map(echo).collect::<Result<Vec<_>>>()?;
+    let listen =
+        |server: &RealServer, port| server.netns().within(|| Ok(TcpListener::bind((server.v4(), port))?));
+    let listen_at = |port| servers.iter().map(|server| listen(server, port)).collect::<Result<Vec<_>>>();
+    let listeners = (NEWS..NEWS + 3).map(listen_at).collect::<Result<Vec<_>>>()?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    wait_healthy(&lab, &[1, 2, 3])?;
+    wait_shared(&lab)?;
+
+    let mut visitors = Visitors::come_from(lab.clients(), client_v4(60), 80)?;
+    let mut visitors6 = Visitors::come_from(lab.clients(), client_v6(60), 8080)?;
+    lab.wait_until("all directors to carry connections", PATIENCE, || {
+        let carried = (1..=3).map(|host| carried(&lab, host)).collect::<Result<Vec<_>>>()?;
+        ensure!(
+            carried.iter().all(|count| *count >= 15) && carried.iter().sum::<u64>() == 120,
+            "{carried:?}"
+        );
+        Ok(true)
+    })?;
+    let learned = lab.switch().learned(GATEWAY_MAC)?;
+    ensure!(learned.is_none(), "the switch has learned the gateway's MAC address: {learned:?}");
+
+    let vip = SocketAddr::new(addr::VIP4.into(), 5300);
+    for client in client_v4(12) {
+        ask_udp(lab.clients(), client, vip, 100, PATIENCE)?;
+        fetch_tcp(lab.clients(), client, vip, 200_000, PATIENCE)?;
+    }
+
+    // Requests of the servers themselves to the outside.
+    let asked = client_v4(12);
+    let _outside = Server::start(lab.clients(), "outside", &asked, 5301)?;
+    let own = || -> Result<()> {
+        for outside in &asked {
+            let outside = SocketAddr::new(*outside, 5301);
+            fetch_tcp(servers[0].netns(), servers[0].v4(), outside, 10_000, PATIENCE)?;
+            ask_udp(servers[0].netns(), servers[0].v4(), outside, 100, PATIENCE)?;
+        }
+        // The servers may ask for the service themselves: another one answers, or the same.
+        for server in &servers {
+            fetch_tcp(server.netns(), server.v4(), vip, 10_000, PATIENCE)?;
+            ask_udp(server.netns(), server.v4(), vip, 100, PATIENCE)?;
+        }
+        Ok(())
+    };
+    own()?;
+    for gateway in [GATEWAY4.to_string(), GATEWAY6.to_string()] {
+        let pinged = servers[0].netns().run("ping", &["-c", "2", "-W", "5", &gateway])?;
+        ensure!(pinged.contains(" 2 received") && !pinged.contains("DUP"), "{pinged}");
+    }
+
+    // A planned move leaves connections where they are.
+    let drained = lab.host(1).onemac(&["drain"])?;
+    ensure!(drained.code == 0, "{drained:?}");
+    lab.wait_settled()?;
+    visitors.ask()?;
+    visitors6.ask()?;
+    own()?;
+    lab.host(1).onemac(&["resume"])?;
+    lab.wait_settled()?;
+    visitors.ask()?;
+
+    // Another program removes the rules: the gateway's device must not be up without its mask.
+    lab.host(1).netns().run("nft", &["flush", "ruleset"])?;
+    lab.wait_until("the rules to be back", PATIENCE, || {
+        Ok(lab.host(1).netns().run("nft", &["list", "ruleset"])?.contains("gateway_mask"))
+    })?;
+    let restarted = lab.host(1).onemac(&["restart"])?;
+    ensure!(restarted.code == 0, "{restarted:?}");
+    lab.wait_settled()?;
+    visitors.ask()?;
+    own()?;
+    let learned = lab.switch().learned(GATEWAY_MAC)?;
+    ensure!(learned.is_none(), "the switch has learned the gateway's MAC address: {learned:?}");
+
+    // A director dies. The others find the same servers for its clients, whichever end sends first.
+    let come = |(port, listeners): (u16, &Vec<TcpListener>)| Readers::come(&lab, port, listeners, 24);
+    let mut readers =
+        (NEWS..).zip(listeners.iter().chain(listeners.last())).map(come).collect::<Result<Vec<_>>>()?;
+    lab.host(2).power_off()?;
+    lab.wait_settled()?;
+    readers.iter_mut().try_for_each(Readers::read)?;
+    visitors.ask()?;
+    visitors6.ask()?;
+    Visitors::come_from(lab.clients(), client_v4(30), 80)?;
+    own()?;
+
+    // `clean` removes everything that a killed agent leaves.
+    lab.host(3).signal_agent(Signal::SIGKILL)?;
+    lab.host(3).wait_agent_exit(PATIENCE)?;
+    let cleaned = lab.host(3).onemac(&["clean"])?;
+    ensure!(cleaned.code == 0, "{cleaned:?}");
+    let left = lab.host(3).netns().run("ip", &["-br", "link"])?
+        + &lab.host(3).netns().run("nft", &["list", "ruleset"])?;
+    ensure!(!left.contains("onemac"), "left: {left}");
+    Ok(())
+}
+
+/// The same servers answer through the director's own address, then through the shared gateway, and then as before.
+#[test]
+#[ignore = "needs root"]
+fn a_gateway_comes_and_goes_with_a_reload() -> Result<()> {
+    let mut plan = Plan { gossip_network: true, ..Plan::hosts(2).lease("2s") };
+    let (_, web) = EXAMPLE.split_once("\nservices:\n").context("no services")?;
+    let gateway = web.lines().find(|line| line.contains("gateway:")).context("no gateway")?;
+    let mut with = plan.definition.clone();
+    with.more = format!("services:\n{web}");
+    plan.definition.more = with.more.replace(gateway, "      snat: true");
+    let lab = Lab::build(&plan)?;
+    let _servers = (1..=SERVERS).map(|n| RealServer::start_behind(&lab, n)).collect::<Result<Vec<_>>>()?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    wait_healthy(&lab, &[1, 2])?;
+    Visitors::come_from(lab.clients(), client_v4(20), 80)?;
+    for (definition, has_gateway) in [(&with, true), (&plan.definition, false)] {
+        lab.hosts().iter().try_for_each(|host| host.write_definition(definition))?;
+        for host in lab.hosts() {
+            let reloaded = host.onemac(&["reload"])?;
+            ensure!(reloaded.code == 0, "{reloaded:?}");
+        }
+        lab.wait_until("the gateway to come or go", PATIENCE, || {
+            let links = |host: &Host| host.netns().run("ip", &["-br", "link"]);
+            let found = lab.hosts().iter().map(links).collect::<Result<Vec<_>>>()?;
+            ensure!(found.iter().all(|links| links.contains("onemac1") == has_gateway), "{found:?}");
+            Ok(true)
+        })?;
+        lab.wait_settled()?;
+        let served = || {
+            lab.wait_until("clients to be served", PATIENCE, || {
+                Visitors::come_from(lab.clients(), client_v4(20), 80).map(|_| true)
+            })
+        };
+        served()?;
+        if has_gateway {
+            // A host that cannot reach its servers leaves its clients to the other one.
+            let owned = || lab.host(1).status().and_then(|status| owned_slices(&status));
+            lab.host(1).netns().ip("link set eth1 down")?;
+            lab.wait_until("the host to give its slices up", PATIENCE, || Ok(owned()? == 0))?;
+            served()?;
+            lab.host(1).netns().ip("link set eth1 up")?;
+            lab.wait_until("the host to be back", PATIENCE, || Ok(owned()? > 0))?;
+            lab.wait_settled()?;
+            served()?;
+        }
+    }
+    Ok(())
+}
+
+/// Clients that wait for news of their servers, and both ends of their connections.
+struct Readers(Vec<(TcpStream, TcpStream)>);
+
+impl Readers {
+    fn come(lab: &Lab, port: u16, listeners: &[TcpListener], count: u16) -> Result<Self> {
+        let vip = SocketAddr::new(addr::VIP4.into(), port);
+        let connect = |client| connect_from(client, vip, PATIENCE);
+        let mut clients: Vec<TcpStream> =
+            lab.clients().within(|| client_v4(count).into_iter().map(connect).collect())?;
+        let mut ends = Vec::new();
+        // A server accepts its client a moment after that is connected.
+        lab.wait_until("all clients to be connected to a server", PATIENCE, || {
+            for listener in listeners {
+                listener.set_nonblocking(true)?;
+                while let Ok((server, from)) = listener.accept() {
+                    let client = clients.iter().position(|client| client.local_addr().ok() == Some(from));
+                    let client = client.with_context(|| format!("{from} is no client"))?;
+                    ends.push((clients.swap_remove(client), server));
+                }
+            }
+            ensure!(clients.is_empty(), "{} are not", clients.len());
+            Ok(true)
+        })?;
+        Ok(Self(ends))
+    }
+
+    fn read(&mut self) -> Result<()> {
+        for (_, server) in &mut self.0 {
+            server.write_all(b"news")?;
+        }
+        for (client, _) in &mut self.0 {
+            client.set_read_timeout(Some(PATIENCE))?;
+            client
+                .read_exact(&mut [0; 4])
+                .with_context(|| format!("{:?} hears nothing", client.local_addr()))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,89 @@
+//! Guests of a cluster host: virtual machines and containers that use the shared addresses.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use onemac_test_env::dns::Prober;
+use onemac_test_env::{Host, Lab, Netns, Plan, addr};
+
+const PATIENCE: Duration = Duration::from_secs(30);
+const GUESTS: u8 = 20;
+
+/// Creates a guest with many addresses of the hosts' own network. `plug` makes its card `eth0`.
+fn guest(lab: &Lab, host: &Host, plug: &str) -> Result<(Netns, Prober)> {
+    let netns = Netns::create(&format!("{}guest", lab.prefix()))?;
+    netns.sysctl(&[("net.ipv6.conf.default.accept_dad", "0"), ("net.ipv6.conf.all.accept_dad", "0")])?;
+    host.netns().ip(&plug.replace("GUEST", netns.name()))?;
+    netns.ip("link set lo up\nlink set eth0 up")?;
+    // Addresses that hosts of a larger lab would have.
+    let both = |n| {
+        [Ipv4Addr::new(192, 0, 2, n).into(), Ipv6Addr::new(0x2001, 0xdb8, 0, 1, 0, 0, 7, n.into()).into()]
+    };
+    let all: Vec<IpAddr> = (120..120 + GUESTS).flat_map(both).collect();
+    for address in &all {
+        netns.ip(&format!("addr add {address}/{} dev eth0", if address.is_ipv4() { 24 } else { 64 }))?;
+    }
+    let prober = Prober::at(&netns, all);
+    Ok((netns, prober))
+}
+
+/// The service device is a bridge, and the guest one of its ports.
+#[test]
+#[ignore = "needs root"]
+fn guests_on_the_service_device_are_clients_of_all_hosts() -> Result<()> {
+    let mut plan = Plan::hosts(3);
+    plan.definition.hosts[0].interface = "br0".into();
+    let lab = Lab::build(&plan)?;
+    let host = lab.host(1);
+    host.netns().ip(&format!(
+        "link add br0 type bridge\naddr flush dev eth0\nlink set eth0 master br0\nlink set br0 up\naddr add {}/24 dev br0\n\
+         addr add {}/64 dev br0 nodad",
+        host.v4(),
+        host.v6()
+    ))?;
+    host.route_by("br0")?;
+    lab.start_nameservers()?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    let plug = "link add guest type veth peer name eth0 netns GUEST\nlink set guest master br0 up";
+    let (_netns, prober) = guest(&lab, host, plug)?;
+    lab.wait_until("the guest is served", PATIENCE, || {
+        prober.udp()?.ensure_once("a guest")?;
+        Ok(true)
+    })?;
+    let log = prober.tcp()?;
+    log.ensure_once("a guest by TCP")?;
+    ensure!(log.shares().len() == 3, "{:?}", log.shares());
+    Ok(())
+}
+
+/// The kernel keeps what such a guest sends to the cluster MAC from the wire: `doctor` names the guest, and the other way.
+#[test]
+#[ignore = "needs root"]
+fn guests_beside_the_shared_device_are_named() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2))?;
+    let host = lab.host(1);
+    host.netns().ip("link add tap7 link eth0 type macvlan mode bridge")?;
+    let said = host.onemac(&["doctor"])?.stdout;
+    ensure!(said.contains("the guests of tap7 cannot use the shared addresses"), "{said}");
+    let (netns, prober) = guest(&lab, host, "link set tap7 name eth7\nlink set eth7 netns GUEST name eth0")?;
+    ensure!(prober.udp()?.answered_once() == 0, "it works by now: change docs/devices.md");
+    let said = host.onemac(&["doctor"])?.stdout;
+    ensure!(said.contains("in another namespace cannot use the shared addresses"), "{said}");
+    // A second card of the guest leads to its host.
+    host.netns().ip(&format!(
+        "link add cable type veth peer name eth1 netns {}\nlink set cable up\naddr add 10.99.0.1/30 dev cable",
+        netns.name()
+    ))?;
+    netns.ip(&format!(
+        "link set eth1 up\naddr add 10.99.0.2/30 dev eth1\nroute add {}/32 via 10.99.0.1",
+        addr::VIP4
+    ))?;
+    let prober = Prober::at(&netns, vec!["10.99.0.2".parse()?]);
+    lab.wait_until("the guest is served by its host", PATIENCE, || {
+        prober.udp()?.ensure_once("a guest with a second card")?;
+        Ok(true)
+    })
+    .map(drop)
+}

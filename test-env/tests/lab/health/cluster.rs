@@ -1,0 +1,130 @@
+//! A lab whose services have health checks, and the statuses of its hosts.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use onemac_test_env::web::Web;
+use onemac_test_env::{Host, Lab, Plan};
+use serde_json::Value;
+
+use super::certificates::Authority;
+
+pub const PATIENCE: Duration = Duration::from_secs(60);
+/// Name in the web servers' certificates.
+pub const NAME: &str = "www.example.org";
+
+/// Service of Knot on every host. A busy machine is no fault: only a server that misses four checks in a row, of 400 ms each, is
+/// unhealthy.
+pub const DNS: &str = "  - name: dns
+    ports: [53]
+    protocols: [udp, tcp]
+    check: { type: dns, query: example.org, record: TXT, interval: 400ms, timeout: 400ms, fall: 4, rise: 2 }
+";
+/// Service of Nginx on every host, see [`start_webs`].
+pub const WEB: &str = "  - name: web
+    ports: [80, 443]
+    check: { type: https, port: 443, host: www.example.org, ca: ca.pem, interval: 400ms, timeout: 400ms, fall: 4, rise: 2 }
+";
+/// Service without a check.
+pub const ECHO: &str = "  - { name: echo, ports: [7000-7010] }\n";
+
+/// Builds a lab with these services, with nameservers and echo servers; no agent runs yet. The machine may stand still for a
+/// second or two.
+pub fn build(hosts: u8, services: &str) -> Result<Lab> {
+    let mut plan = Plan::hosts(hosts).lease("3s");
+    plan.definition.more = format!("services:\n{services}");
+    let lab = Lab::build(&plan)?;
+    lab.start_nameservers()?;
+    lab.start_echoes()?;
+    Ok(lab)
+}
+
+/// Builds the same lab, and starts its agents.
+pub fn start(hosts: u8, services: &str) -> Result<Lab> {
+    let lab = build(hosts, services)?;
+    lab.start_agents()?;
+    Ok(lab)
+}
+
+/// Starts a web server on every host, with a certificate of an authority that every host knows.
+pub fn start_webs(lab: &Lab) -> Result<(Authority, Vec<Web>)> {
+    let authority = Authority::new()?;
+    let start = |host: &Host| {
+        fs::write(host.dir().join("ca.pem"), &authority.certificate)?;
+        Web::start(host, &authority.identity(NAME)?)
+    };
+    let webs = lab.hosts().iter().map(start).collect::<Result<_>>()?;
+    Ok((authority, webs))
+}
+
+/// Returns the entry of a service in a host's own status.
+pub fn told(host: &Host, service: &str) -> Result<Value> {
+    let status = host.status()?;
+    let services = status["services"].as_array().context("no services")?;
+    services.iter().find(|s| s["name"] == service).cloned().context("no such service")
+}
+
+/// Returns the number of a service's slices that each host owns, by its own status.
+pub fn owned(lab: &Lab, service: &str) -> Result<Vec<u64>> {
+    let of = |host: &Host| -> Result<u64> {
+        let status = host.status()?;
+        let services = status["services"].as_array().context("no services")?;
+        let found = services.iter().find(|s| s["name"] == service).context("no such service")?;
+        ensure!(status["view"]["agreed"] == true, "{} has not agreed", host.name());
+        ensure!(found["unsettled"] == 0, "{} is moving slices", host.name());
+        found["owned"].as_u64().context("no number")
+    };
+    lab.hosts().iter().map(of).collect()
+}
+
+pub fn wait_owned(lab: &Lab, service: &str, wanted: &[u64]) -> Result<Duration> {
+    lab.wait_until(&format!("{service} is owned like {wanted:?}"), PATIENCE, || {
+        let owned = owned(lab, service)?;
+        ensure!(owned == wanted, "{owned:?}");
+        Ok(true)
+    })
+}
+
+/// Returns the entries of a service on `who` in every host's status.
+pub fn standings(lab: &Lab, who: &str, service: &str) -> Result<Vec<Value>> {
+    let of = |host: &Host| {
+        let status = host.status()?;
+        let hosts = status["hosts"].as_array().context("no hosts")?;
+        let told = hosts.iter().find(|h| h["name"] == who).context("no such host")?;
+        Ok(told["services"][service].clone())
+    };
+    lab.hosts().iter().map(of).collect()
+}
+
+/// Waits until every host reports a service as unhealthy on `who`, with this reason; and until `who` serves none of its slices
+/// and each other host serves some.
+pub fn wait_left(lab: &Lab, who: &Host, service: &str, why: &str) -> Result<()> {
+    lab.wait_until(&format!("all to tell that {service} is ill on {}: {why}", who.name()), PATIENCE, || {
+        for told in standings(lab, &who.name(), service)? {
+            ensure!(told["eligible"] == true && told["healthy"] == false, "{told}");
+            let said = told["why"].as_str().unwrap_or_default();
+            ensure!(said.starts_with("ill: ") && said.contains(why), "{told}");
+        }
+        Ok(true)
+    })?;
+    lab.wait_until(&format!("{} to have lost {service}", who.name()), PATIENCE, || {
+        let owned = owned(lab, service)?;
+        let all = u64::from(lab.definition().slices);
+        let lost =
+            lab.hosts().iter().zip(&owned).all(|(host, owned)| (host.name() == who.name()) == (*owned == 0));
+        ensure!(lost && owned.iter().sum::<u64>() == all, "{owned:?}");
+        Ok(true)
+    })
+    .map(drop)
+}
+
+/// Adds a firewall rule that drops the host's own queries over UDP, but not its clients'.
+pub fn close_to_checks(host: &Host) -> Result<()> {
+    let chain = "chain in { type filter hook input priority 0; udp dport 53 iif lo drop; }";
+    host.netns().run("nft", &[&format!("table inet foreign {{ {chain}; }}")]).map(drop)
+}
+
+pub fn open_to_checks(host: &Host) -> Result<()> {
+    host.netns().run("nft", &["delete table inet foreign"]).map(drop)
+}

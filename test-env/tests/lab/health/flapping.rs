@@ -1,0 +1,43 @@
+//! A server that dies and returns again and again.
+
+use anyhow::{Result, ensure};
+
+use super::cluster::{DNS, PATIENCE, start, told, wait_owned};
+
+/// Number of failures. Each pause is twice the last one. A machine that stands still may hide one; the next one is longer still.
+const ROUNDS: usize = 6;
+
+#[test]
+#[ignore = "needs root"]
+fn a_flapping_nameserver_is_held_out_ever_longer_and_comes_back() -> Result<()> {
+    let lab = start(2, DNS)?;
+    wait_owned(&lab, "dns", &[512, 512])?;
+    let flapping = lab.host(2);
+    let mut pauses = Vec::new();
+    for _ in 0..ROUNDS {
+        flapping.kill_nameserver();
+        let mut held = 0;
+        lab.wait_until("h2 to be ill", PATIENCE, || {
+            let told = told(flapping, "dns")?;
+            held = told["held_out_s"].as_u64().unwrap_or(0);
+            Ok(told["healthy"] == false)
+        })?;
+        // The server answers again at once, but is still held out.
+        flapping.start_nameserver()?;
+        if pauses.last().is_none_or(|last| held > *last) && held > 0 {
+            pauses.push(held);
+        }
+        let third = pauses.len() == 3;
+        if third {
+            let text = flapping.onemac(&["status"])?.stdout;
+            ensure!(text.contains("dns") && text.contains("it flaps, so it is held out for"), "{text}");
+            let told = told(flapping, "dns")?;
+            ensure!(told["held_out_s"].as_u64() > Some(0) && told["owned"] == 0, "{told}");
+        }
+        wait_owned(&lab, "dns", &[512, 512])?;
+        if third {
+            return Ok(());
+        }
+    }
+    anyhow::bail!("the pauses do not grow: {pauses:?} seconds were seen");
+}

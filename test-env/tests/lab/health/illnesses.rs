@@ -1,0 +1,131 @@
+//! Kinds of server faults: each time the service leaves the host, and no other service does.
+
+use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
+use onemac_test_env::dns::Prober;
+use onemac_test_env::web::{Visitors, Web};
+use onemac_test_env::{Host, Lab};
+
+use super::certificates::Authority;
+use super::cluster::{
+    DNS, ECHO, NAME, WEB, build, close_to_checks, open_to_checks, start_webs, wait_left, wait_owned,
+};
+
+/// Fault of a server: how it begins, and how it ends.
+struct Illness {
+    /// Reason that every host reports, shortened to the room in a report.
+    why: &'static str,
+    begin: fn(&Patient<'_>) -> Result<()>,
+    cure: fn(&Patient<'_>) -> Result<()>,
+}
+
+struct Patient<'a> {
+    host: &'a Host,
+    web: &'a Web,
+    authority: &'a Authority,
+}
+
+/// Faults of the nameservers, one on each host in turn: a host that has just been unhealthy is held out for longer.
+const OF_DNS: [Illness; 4] = [
+    Illness {
+        why: "answered SERVFAIL instead of NOERROR",
+        begin: |patient| patient.host.expire_zone(),
+        cure: |patient| {
+            patient.host.kill_nameserver();
+            patient.host.start_nameserver()
+        },
+    },
+    Illness {
+        why: "/udp: no answer within 400 ms",
+        begin: |patient| close_to_checks(patient.host),
+        cure: |patient| open_to_checks(patient.host),
+    },
+    Illness {
+        why: "no answer within 400 ms",
+        begin: |patient| patient.host.signal_nameserver(Signal::SIGSTOP),
+        cure: |patient| patient.host.signal_nameserver(Signal::SIGCONT),
+    },
+    Illness {
+        why: "answered stale instead of served",
+        begin: |patient| patient.host.set_nameserver_answer("stale"),
+        cure: |patient| patient.host.set_nameserver_answer("served"),
+    },
+];
+
+/// Faults of the web servers, each on the host after the nameserver's.
+const OF_WEB: [Illness; 4] = [
+    Illness {
+        why: "the certificate is for elsewhere.example",
+        begin: |patient| patient.web.reload(&patient.authority.identity("elsewhere.example")?, ""),
+        cure: cure_web,
+    },
+    Illness {
+        why: "the certificate expired",
+        begin: |patient| patient.web.reload(&patient.authority.expired_identity(NAME)?, ""),
+        cure: cure_web,
+    },
+    Illness {
+        // One answer in two seconds, and requests wait in a queue.
+        why: "no answer within 400 ms",
+        begin: |patient| {
+            let late = "limit_req_zone $host zone=late:1m rate=30r/m;\nlimit_req zone=late burst=10000;\n";
+            patient.web.reload(&patient.authority.identity(NAME)?, late)
+        },
+        cure: cure_web,
+    },
+    Illness {
+        why: "answered 403 Forbidden",
+        begin: |patient| patient.web.reload(&patient.authority.identity(NAME)?, "deny all;\n"),
+        cure: cure_web,
+    },
+];
+
+fn cure_web(patient: &Patient<'_>) -> Result<()> {
+    patient.web.reload(&patient.authority.identity(NAME)?, "")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn whatever_the_illness_the_service_leaves_and_returns_and_no_other_moves() -> Result<()> {
+    let dns = DNS.replace("record: TXT", "record: TXT, answer: served");
+    let lab = build(4, &format!("{dns}{WEB}{ECHO}"))?;
+    let (authority, webs) = start_webs(&lab)?;
+    lab.start_agents()?;
+    for service in ["dns", "web", "echo"] {
+        wait_owned(&lab, service, &[256; 4])?;
+    }
+    for (number, (of_dns, of_web)) in OF_DNS.iter().zip(&OF_WEB).enumerate() {
+        let patient = |number: usize| {
+            let number = number % webs.len();
+            Patient { host: lab.host(number + 1), web: &webs[number], authority: &authority }
+        };
+        let ill = [(patient(number), "dns", of_dns), (patient(number + 1), "web", of_web)];
+        for (patient, _, illness) in &ill {
+            (illness.begin)(patient)?;
+        }
+        for (patient, service, illness) in &ill {
+            wait_left(&lab, patient.host, service, illness.why)?;
+            ensure_served_without(&lab, patient.host, service)?;
+        }
+        wait_owned(&lab, "echo", &[256; 4])?;
+        for (patient, _, illness) in &ill {
+            (illness.cure)(patient)?;
+        }
+        for (_, service, _) in ill {
+            wait_owned(&lab, service, &[256; 4])?;
+        }
+    }
+    Ok(())
+}
+
+fn ensure_served_without(lab: &Lab, ill: &Host, service: &str) -> Result<()> {
+    if service == "web" {
+        let visitors = Visitors::come(lab.clients(), 10)?;
+        ensure!(visitors.on(&ill.name()) == 0, "{} has visitors", ill.name());
+        return Ok(());
+    }
+    let log = Prober::new(lab.clients(), 20, 20).udp()?;
+    log.ensure_once(&format!("without {}", ill.name()))?;
+    ensure!(!log.shares().contains_key(&ill.name()), "{} answers: {:?}", ill.name(), log.shares());
+    Ok(())
+}

@@ -1,0 +1,171 @@
+//! Services with health checks: a host loses a service that is unhealthy there, and no other one.
+
+mod certificates;
+mod cluster;
+mod disturbance;
+mod flapping;
+mod illnesses;
+mod restart;
+mod worst;
+
+use std::collections::BTreeMap;
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use onemac_test_env::dns::Prober;
+use onemac_test_env::tcp::Crowd;
+use onemac_test_env::web::Visitors;
+use onemac_test_env::{Host, Lab};
+
+use cluster::{DNS, ECHO, PATIENCE, WEB, build, owned, standings, start, start_webs, wait_left, wait_owned};
+
+#[test]
+#[ignore = "needs root"]
+fn a_host_whose_nameserver_dies_loses_port_53_and_keeps_the_rest() -> Result<()> {
+    let lab = build(4, &format!("{DNS}{WEB}{ECHO}"))?;
+    let (_authority, webs) = start_webs(&lab)?;
+    lab.start_agents()?;
+    for service in ["dns", "web", "echo"] {
+        wait_owned(&lab, service, &[256; 4])?;
+    }
+    let crowd = Crowd::open(&lab, 60)?;
+    let mut visitors = Visitors::come(lab.clients(), 30)?;
+    ensure!(visitors.on("h2") > 0, "no visitor is on h2");
+    let prober = Prober::new(lab.clients(), 60, 60);
+    prober.udp()?.ensure_once("before")?;
+
+    let here = lab.host(2);
+    here.kill_nameserver();
+    wait_left(&lab, here, "dns", ":53")?;
+    for service in ["web", "echo"] {
+        wait_owned(&lab, service, &[256; 4])?;
+    }
+    visitors.ask()?;
+    prober.udp()?.ensure_once("without h2's nameserver, by UDP")?;
+    prober.tcp()?.ensure_once("without h2's nameserver, by TCP")?;
+    let checked = here.onemac(&["status", "--check", "--service", "dns"])?;
+    ensure!(checked.code == 1 && checked.stdout.contains("ill"), "{checked:?}");
+    for (host, service) in [(2, "echo"), (1, "dns")] {
+        let checked = lab.host(host).onemac(&["status", "--check", "--service", service])?;
+        ensure!(checked.code == 0 && checked.stdout.contains(service), "{checked:?}");
+    }
+    let text = lab.host(1).onemac(&["status"])?.stdout;
+    ensure!(text.contains("! dns is ill on h2: "), "{text}");
+
+    here.start_nameserver()?;
+    wait_owned(&lab, "dns", &[256; 4])?;
+    prober.udp()?.ensure_once("after the return")?;
+    visitors.ask()?;
+    crowd.wait_unbroken("an illness of another service", PATIENCE)?;
+    drop(webs);
+    ensure!(visitors.ask().is_err(), "visitors do not notice that their servers are gone");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn where_it_is_well_nowhere_all_serve_or_none_does() -> Result<()> {
+    for (all_failed, wanted) in [("serve", 512), ("silent", 0)] {
+        let dns = DNS.replace("    check:", &format!("    all_failed: {all_failed}\n    check:"));
+        let lab = start(2, &dns)?;
+        wait_owned(&lab, "dns", &[512; 2])?;
+        lab.hosts().iter().for_each(Host::kill_nameserver);
+        lab.wait_until("both to be ill", PATIENCE, || {
+            for host in ["h1", "h2"] {
+                ensure!(
+                    standings(&lab, host, "dns")?.iter().all(|s| s["healthy"] == false),
+                    "{host} is well"
+                );
+            }
+            Ok(true)
+        })?;
+        wait_owned(&lab, "dns", &[wanted; 2])?;
+        lab.start_nameservers()?;
+        wait_owned(&lab, "dns", &[512; 2])?;
+        Prober::new(lab.clients(), 20, 20).udp()?.ensure_once(all_failed)?;
+    }
+    Ok(())
+}
+
+/// One host serves, the others stand by; a preferred one that returns takes over again only if `preempt` allows it.
+#[test]
+#[ignore = "needs root"]
+fn one_host_at_a_time_in_the_order_of_preference() -> Result<()> {
+    for preempt in [false, true] {
+        let more = format!("    mode: single\n    hosts: [h2, h3, h1]\n    preempt: {preempt}\n");
+        let lab = build(3, &format!("{DNS}{more}{ECHO}"))?;
+        // On a busy machine another host may be healthy first, and keep the service.
+        lab.host(1).kill_nameserver();
+        lab.host(3).kill_nameserver();
+        lab.start_agents()?;
+        wait_owned(&lab, "dns", &[0, 1024, 0])?;
+        lab.host(1).start_nameserver()?;
+        lab.host(3).start_nameserver()?;
+        lab.wait_until("the others to stand by", PATIENCE, || {
+            let told = [standings(&lab, "h1", "dns")?, standings(&lab, "h3", "dns")?].concat();
+            let all = told.iter().all(|s| s["why"].as_str().is_some_and(|why| why.contains("standby")));
+            ensure!(all, "{told:?}");
+            Ok(true)
+        })?;
+        wait_owned(&lab, "dns", &[0, 1024, 0])?;
+        let prober = Prober::new(lab.clients(), 30, 30);
+        let served_by = |when: &str, who: &str| -> Result<()> {
+            let log = prober.udp()?;
+            log.ensure_once(when)?;
+            let shares: BTreeMap<_, _> = log.shares();
+            ensure!(shares.keys().eq([who]), "{when}: {shares:?}");
+            Ok(())
+        };
+        served_by("at first", "h2")?;
+
+        lab.host(2).power_off()?;
+        wait_until_owner(&lab, 3)?;
+        served_by("without h2", "h3")?;
+        lab.host(2).power_on()?;
+        let after = if preempt { [0, 1024, 0] } else { [0, 0, 1024] };
+        wait_owned(&lab, "dns", &after)?;
+        // This state lasts.
+        sleep(Duration::from_secs(2));
+        ensure!(owned(&lab, "dns")? == after, "{:?}", owned(&lab, "dns")?);
+
+        lab.host(3).kill_nameserver();
+        wait_owned(&lab, "dns", &[0, 1024, 0])?;
+        served_by("with h3 ill", "h2")?;
+    }
+    Ok(())
+}
+
+/// With `preempt_delay` a preferred host that returns lets the other one serve for a while. At the start there is no other.
+#[test]
+#[ignore = "needs root"]
+fn a_preferred_host_waits_before_it_takes_over() -> Result<()> {
+    let more = "    mode: single\n    hosts: [h2, h1]\n    preempt: true\n    preempt_delay: 15s\n";
+    let lab = start(2, &format!("{DNS}{more}"))?;
+    wait_owned(&lab, "dns", &[0, 1024])?;
+    let prober = Prober::new(lab.clients(), 30, 30);
+    lab.host(2).power_off()?;
+    wait_until_owner(&lab, 1)?;
+    lab.host(2).power_on()?;
+    lab.wait_until("h2 to wait", PATIENCE, || {
+        let told = standings(&lab, "h2", "dns")?;
+        ensure!(
+            told.iter().any(|s| s["why"].as_str().is_some_and(|why| why.contains("preempt_delay"))),
+            "{told:?}"
+        );
+        Ok(true)
+    })?;
+    prober.udp()?.ensure_once("while h2 waits")?;
+    wait_owned(&lab, "dns", &[0, 1024])?;
+    Ok(())
+}
+
+/// Waits until one host owns all slices of DNS; dead hosts have no status.
+fn wait_until_owner(lab: &Lab, number: usize) -> Result<()> {
+    lab.wait_until("the next host serves", PATIENCE, || {
+        let status = lab.host(number).status()?;
+        let services = status["services"].as_array().context("no services")?;
+        Ok(services.iter().any(|s| s["name"] == "dns" && s["owned"] == 1024))
+    })
+    .map(drop)
+}

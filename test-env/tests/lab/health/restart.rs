@@ -1,0 +1,96 @@
+//! Knowledge of a service's health outlives the program, and follows the definition.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use onemac_test_env::dns::Prober;
+use onemac_test_env::{Host, Lab};
+use serde_json::Value;
+
+use super::cluster::{
+    DNS, ECHO, PATIENCE, close_to_checks, open_to_checks, owned, start, told, wait_left, wait_owned,
+};
+
+#[test]
+#[ignore = "needs root"]
+fn a_restart_moves_neither_what_is_ill_nor_what_is_well() -> Result<()> {
+    // A restart must take less time than the check needs to find a service unhealthy.
+    let dns = DNS.replace("400ms", "200ms").replace("fall: 4", "fall: 25");
+    let lab = start(3, &format!("{dns}{ECHO}"))?;
+    lab.wait_settled()?;
+    lab.host(2).kill_nameserver();
+    wait_left(&lab, lab.host(2), "dns", ":53")?;
+    let (dns, echo) = (owned(&lab, "dns")?, owned(&lab, "echo")?);
+
+    // If a slice moved for a moment, another host would answer, or none.
+    let watch = Prober::new(lab.clients(), 60, 60).watch(Duration::from_millis(200))?;
+    for host in lab.hosts() {
+        let before = host.status()?;
+        // The service was healthy, but its next checks will fail.
+        close_to_checks(host)?;
+        let ended = host.onemac(&["restart"])?;
+        ensure!(ended.code == 0, "{ended:?}");
+        lab.wait_settled()?;
+        let after = host.status()?;
+        ensure!(before["run"] != after["run"] && before["incarnation"] == after["incarnation"], "{after}");
+        ensure!(owned(&lab, "dns")? == dns, "slices have moved");
+        open_to_checks(host)?;
+        wait_left(&lab, lab.host(2), "dns", "ill: ")?;
+    }
+    let log = watch.stop()?;
+    log.ensure_never_twice("through the restarts")?;
+    ensure!(log.lost() == 0, "{} of {} queries were lost", log.lost(), log.queries());
+    for client in &log.clients {
+        let answers = client.queries.iter().flat_map(|query| &query.answers);
+        let hosts: BTreeSet<_> = answers.map(|answer| &answer.who).collect();
+        ensure!(hosts.len() == 1, "{} was served by {hosts:?}", client.client);
+    }
+    ensure!(owned(&lab, "dns")? == dns && owned(&lab, "echo")? == echo, "slices moved");
+
+    lab.host(2).start_nameserver()?;
+    lab.wait_until("h2 to serve again", PATIENCE, || Ok(owned(&lab, "dns")?[1] > 300)).map(drop)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_reload_begins_changes_and_ends_checks() -> Result<()> {
+    let lab = start(2, DNS)?;
+    wait_owned(&lab, "dns", &[512, 512])?;
+    lab.host(2).set_nameserver_answer("fresh")?;
+    let _server = lab.host(1).start_server(9001)?;
+
+    // A service that only h1 has, and an answer that h2 does not give.
+    let added =
+        "  - name: mirror\n    ports: [9001]\n    check: { type: tcp, interval: 300ms, timeout: 300ms }\n";
+    let changed = DNS.replace("record: TXT", "record: TXT, answer: served");
+    reload(&lab, &format!("{changed}{added}"))?;
+    wait_left(&lab, lab.host(2), "dns", "answered fresh instead of served")?;
+    wait_left(&lab, lab.host(2), "mirror", "connection refused")?;
+
+    // Without its check the service counts as healthy; without the other service no host reports that.
+    let unchecked: String =
+        DNS.lines().filter(|line| !line.contains("check:")).map(|l| format!("{l}\n")).collect();
+    reload(&lab, &unchecked)?;
+    wait_owned(&lab, "dns", &[512, 512])?;
+    let told = told(lab.host(2), "dns")?;
+    ensure!(told["healthy"] == true && told["why"] == Value::Null, "{told}");
+    for host in lab.hosts() {
+        let status = host.status()?;
+        ensure!(!status.to_string().contains("mirror"), "{status}");
+    }
+    Ok(())
+}
+
+/// Gives every host these services.
+fn reload(lab: &Lab, services: &str) -> Result<()> {
+    let mut definition = lab.definition().clone();
+    definition.more = format!("services:\n{services}");
+    let reload = |host: &Host| {
+        host.write_definition(&definition)?;
+        let ended = host.onemac(&["reload"])?;
+        ensure!(ended.code == 0, "{ended:?}");
+        Ok(())
+    };
+    lab.hosts().iter().try_for_each(reload)
+}

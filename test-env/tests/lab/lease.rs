@@ -1,0 +1,113 @@
+//! The lease disturbs no other program, and other programs' changes to nftables do not disturb the host.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use onemac_test_env::machine::undisturbed;
+use onemac_test_env::{Host, Lab, Plan, dns::Prober, generation};
+use parking_lot::Mutex;
+
+/// While one loads large rulesets, the kernel has no time for the other's packets.
+static ALONE: Mutex<()> = Mutex::new(());
+
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Time in which a lease is renewed some thirty times.
+const QUIET: Duration = Duration::from_secs(3);
+
+fn ensure_served(lab: &Lab, when: &str) -> Result<()> {
+    Prober::new(lab.clients(), 100, 100).udp()?.ensure_once(when)
+}
+
+fn lease_ms(host: &Host) -> Result<u64> {
+    Ok(host.status()?["lease_ms"].as_u64().unwrap_or_default())
+}
+
+/// Whether the kernel's lease still runs.
+fn holds_a_lease(host: &Host) -> Result<bool> {
+    let set = host.netns().run("nft", &["list", "set", "netdev", "onemac", "lease"])?;
+    Ok(set.contains("expires"))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn hosts_with_a_slow_heartbeat_serve_and_miss_no_probes() -> Result<()> {
+    let _alone = ALONE.lock();
+    let mut plan = Plan::hosts(3).lease("10s");
+    plan.definition.heartbeat = Some("2s".into());
+    let lab = Lab::start(&plan)?;
+    // Time for more probes than are remembered.
+    sleep(Duration::from_secs(20));
+    let warnings = &lab.host(1).status()?["warnings"];
+    ensure!(!warnings.to_string().contains("cluster MAC"), "probes are missed: {warnings}");
+    ensure_served(&lab, "with a heartbeat of two seconds")
+}
+
+/// A program that reads a large ruleset starts over at every commit.
+#[test]
+#[ignore = "needs root"]
+fn an_agent_that_goes_on_renewing_commits_nothing() -> Result<()> {
+    let _alone = ALONE.lock();
+    undisturbed(renews_and_commits_nothing)
+}
+
+fn renews_and_commits_nothing() -> Result<()> {
+    // If the machine let a lease lapse, the agent would have to commit a new one.
+    let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
+    ensure_served(&lab, "before")?;
+    let host = lab.host(1);
+    let mut quiet = (generation(host.netns())?, Instant::now());
+    let mut renewed = 0;
+    let mut lowest = u64::MAX;
+    // The agent may still commit the rest of its start.
+    lab.wait_until("renewals, and no transaction for as long", PATIENCE, || {
+        let now = generation(host.netns())?;
+        let left = lease_ms(host)?;
+        if now != quiet.0 || left == 0 || !holds_a_lease(host)? {
+            (quiet, renewed, lowest) = ((now, Instant::now()), 0, u64::MAX);
+            return Ok(false);
+        }
+        renewed += u32::from(left > lowest);
+        lowest = left;
+        // On a busy machine there are few readings.
+        Ok(renewed > 0 && quiet.1.elapsed() > QUIET)
+    })?;
+    ensure_served(&lab, "meanwhile")?;
+    ensure!(generation(host.netns())? == quiet.0, "queries made the agent commit something");
+    Ok(())
+}
+
+/// Other programs' transactions, large ones among them: neither side waits for the other.
+#[test]
+#[ignore = "needs root"]
+fn a_host_keeps_its_lease_while_others_load_large_rulesets() -> Result<()> {
+    let _alone = ALONE.lock();
+    undisturbed(keeps_its_lease_beside_large_rulesets)
+}
+
+fn keeps_its_lease_beside_large_rulesets() -> Result<()> {
+    // Each transaction takes a processor for a fifth of a second or more: a shorter lease could lapse by that.
+    let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
+    let host = lab.host(1);
+    let elements: Vec<String> =
+        (0..50_000u32).map(|n| std::net::Ipv4Addr::from(0x0a00_0000 + n).to_string()).collect();
+    let file = host.dir().join("large.nft");
+    std::fs::write(
+        &file,
+        format!(
+            "table ip large\ndelete table ip large\ntable ip large {{ set s {{ type ipv4_addr; elements = {{ {} }}; }}; }}\n",
+            elements.join(", ")
+        ),
+    )?;
+    for _ in 0..3 {
+        host.netns().run("nft", &["-f", &file.display().to_string()])?;
+        // Beside a program that commits all the time the listing would never end.
+        host.netns().run("timeout", &["120", "nft", "list", "ruleset"])?;
+    }
+    sleep(Duration::from_secs(1));
+    let log = host.agent_log(1000);
+    ensure!(!log.contains("installs the rules anew"), "{log}");
+    ensure!(!log.contains("so the kernel stopped accepting"), "{log}");
+    lab.wait_settled()?;
+    ensure_served(&lab, "afterwards")
+}

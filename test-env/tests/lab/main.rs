@@ -1,0 +1,62 @@
+//! End-to-end tests with real packets: each test builds hosts, a switch, a router and clients from network namespaces.
+//!
+//! They need root and Debian packages, so they are marked `#[ignore]`; `test-env/test` runs them. They are modules of one
+//! executable because linking one executable for each file took minutes.
+
+mod admin;
+mod answers;
+mod anycast;
+mod applications;
+mod apply;
+mod blindness;
+mod changed_servers;
+mod connections;
+mod databases;
+mod devices;
+mod director;
+mod dnsperf;
+mod doctor;
+mod each_other;
+mod examples;
+mod firewalls;
+mod foreign;
+mod gateway;
+mod guests;
+mod harness;
+mod healing;
+mod health;
+mod hearing;
+mod ill_servers;
+mod lease;
+mod link_modes;
+mod moves;
+mod nameservers;
+mod neighbours;
+mod observers;
+mod operator;
+mod own_address;
+mod own_programs;
+mod packets;
+mod partition;
+mod persistence;
+mod pictures;
+mod preference;
+mod programs;
+mod progress;
+mod realserver;
+mod refusals;
+mod released;
+mod router;
+mod second_device;
+mod secret;
+mod segments;
+mod services;
+mod shares;
+mod soak;
+mod stalls;
+mod switch;
+mod tcp;
+mod tiny;
+mod track;
+mod trouble;
+mod xdp;

@@ -1,0 +1,179 @@
+//! Questions to the nameservers, and kdig, which asks them.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use onemac_test_env::Netns;
+use onemac_testkit::command;
+
+use super::primary::{BIG, HUGE};
+
+/// A question and the expected kind of its answer.
+#[derive(Clone, Debug)]
+pub struct Question {
+    /// Arguments of kdig.
+    words: Vec<String>,
+    status: &'static str,
+    truncated: bool,
+    /// Port and protocol of the answer; 853 is DNS over TLS.
+    by: &'static str,
+    answers: usize,
+}
+
+/// Answer, without the fields that vary from time to time.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Answer {
+    pub status: String,
+    pub flags: String,
+    pub by: String,
+    pub records: BTreeSet<String>,
+    answers: usize,
+    /// Size of the message, in bytes.
+    pub bytes: usize,
+    /// Name of the server (NSID).
+    pub who: String,
+    /// Cookies of client and server.
+    pub cookie: String,
+}
+
+fn question(words: &str, status: &'static str, by: &'static str, answers: usize) -> Question {
+    let words: Vec<String> = words.split(' ').map(str::to_owned).collect();
+    Question { words, status, truncated: false, by, answers }
+}
+
+fn truncated(words: &str) -> Question {
+    Question { truncated: true, ..question(words, "NOERROR", "53/UDP", 0) }
+}
+
+/// Returns the questions for every nameserver; with DNS over TLS if `tls` has its certificate.
+pub fn questions(tls: Option<&Path>) -> Vec<Question> {
+    let mut all = vec![
+        question("www.example.org A", "NOERROR", "53/UDP", 1),
+        question("www.example.org AAAA", "NOERROR", "53/UDP", 1),
+        question("example.org SOA", "NOERROR", "53/UDP", 1),
+        question("example.org NS", "NOERROR", "53/UDP", 1),
+        question("text.example.org TXT", "NOERROR", "53/UDP", 1),
+        question("none.example.org A", "NXDOMAIN", "53/UDP", 0),
+        question("www.example.org A +tcp", "NOERROR", "53/TCP", 1),
+        question("www.example.org A +dnssec", "NOERROR", "53/UDP", 2),
+        question("none.example.org A +dnssec", "NXDOMAIN", "53/UDP", 0),
+        truncated("big.example.org TXT +ignore +bufsize=512"),
+        // Answers of more than 1,232 bytes come over TCP, even if the client would accept more: never in fragments.
+        truncated("big.example.org TXT +dnssec +ignore +bufsize=4096"),
+        question("big.example.org TXT +bufsize=1232", "NOERROR", "53/TCP", BIG),
+        question("huge.example.org TXT +bufsize=1232", "NOERROR", "53/TCP", HUGE),
+    ];
+    if let Some(certificate) = tls {
+        let check = format!("+tls-ca={} +tls-hostname=ns.example.org", certificate.display());
+        all.push(question(&format!("www.example.org A {check}"), "NOERROR", "853/TCP", 1));
+        all.push(question(&format!("huge.example.org TXT {check}"), "NOERROR", "853/TCP", HUGE));
+    }
+    all
+}
+
+/// Returns a question whose signed answer is larger than a frame, over UDP: so it comes in fragments.
+pub fn in_fragments() -> Vec<Question> {
+    vec![question("big.example.org TXT +dnssec +ignore +bufsize=4096", "NOERROR", "53/UDP", BIG + 1)]
+}
+
+/// Returns questions whose answers take more than one packet, over UDP and over TCP.
+pub fn long() -> Vec<Question> {
+    let huge = question("huge.example.org TXT +tcp", "NOERROR", "53/TCP", HUGE);
+    in_fragments().into_iter().chain([huge]).collect()
+}
+
+/// Returns the first question alone: enough to see whether a server answers, and which.
+pub fn short() -> Vec<Question> {
+    questions(None).split_off(0).into_iter().take(1).collect()
+}
+
+fn kdig(netns: &Netns, client: IpAddr, server: IpAddr, words: &[String]) -> Result<String> {
+    let mut kdig = netns.command("kdig");
+    kdig.args([
+        "-b",
+        &client.to_string(),
+        &format!("@{server}"),
+        "+nottl",
+        "+nsid",
+        "+timeout=5",
+        "+retry=3",
+    ]);
+    command::finish(kdig.args(words))
+}
+
+/// Asks all questions and checks the kind of each answer.
+pub fn ask(netns: &Netns, client: IpAddr, server: IpAddr, questions: &[Question]) -> Result<Vec<Answer>> {
+    let words = |question: &Question| {
+        [&["-q".to_owned()], &question.words[..1], &["-t".to_owned()], &question.words[1..]].concat()
+    };
+    let words: Vec<String> = questions.iter().flat_map(words).collect();
+    let text = kdig(netns, client, server, &words)?;
+    let answers = text.split(";; ->>HEADER<<-").skip(1).map(read).collect::<Result<Vec<_>>>()?;
+    ensure!(answers.len() == questions.len(), "{} answers of {}: {text}", answers.len(), questions.len());
+    for (question, answer) in questions.iter().zip(&answers) {
+        let right = answer.status == question.status
+            && answer.flags.split(' ').any(|flag| flag == "tc") == question.truncated
+            && answer.by == question.by
+            && (question.truncated || answer.answers == question.answers);
+        ensure!(right, "{client} asked {server} for {question:?} and got {answer:?}");
+    }
+    Ok(answers)
+}
+
+/// Reads one answer as kdig prints it.
+fn read(text: &str) -> Result<Answer> {
+    let after = |what: &str, end: &[char]| -> Result<String> {
+        let rest = text.split_once(what).with_context(|| format!("no {what:?} in {text}"))?.1;
+        Ok(rest.split(end).next().unwrap_or_default().to_owned())
+    };
+    let records =
+        text.lines().filter(|line| !line.is_empty() && !line.starts_with(';') && !line.starts_with(' '));
+    Ok(Answer {
+        status: after("status: ", &[';'])?,
+        flags: after("Flags: ", &[';'])?,
+        by: after("@", &[')'])?.replace('(', "/"),
+        records: records.map(str::to_owned).collect(),
+        answers: after("ANSWER: ", &[';'])?.parse()?,
+        bytes: after(";; Received ", &[' '])?.parse()?,
+        who: after(";; NSID: ", &['\n'])
+            .ok()
+            .and_then(|nsid| Some(nsid.split('"').nth(1)?.to_owned()))
+            .unwrap_or_default(),
+        cookie: after(";; COOKIE: ", &['\n']).unwrap_or_default(),
+    })
+}
+
+/// Returns the answer to a question with these cookies, of any kind.
+pub fn ask_with_cookie(netns: &Netns, client: IpAddr, server: IpAddr, cookie: &str) -> Result<Answer> {
+    let words = ["www.example.org", "A", "+nobadcookie", &format!("+cookie={cookie}")].map(str::to_owned);
+    let text = kdig(netns, client, server, &words)?;
+    read(text.split_once(";; ->>HEADER<<-").with_context(|| format!("no answer: {text}"))?.1)
+}
+
+/// Returns the serial number of the zone at a server, if it has one.
+pub fn serial(netns: &Netns, client: IpAddr, server: IpAddr) -> Result<Option<u32>> {
+    let text = kdig(netns, client, server, &["example.org", "SOA", "+short"].map(str::to_owned))?;
+    Ok(text.split(' ').nth(2).map(str::parse).transpose()?)
+}
+
+/// Notifies a server that the zone has changed.
+pub fn notify(netns: &Netns, from: IpAddr, server: IpAddr) -> Result<()> {
+    let text = kdig(netns, from, server, &["example.org", "NOTIFY"].map(str::to_owned))?;
+    ensure!(text.contains("status: NOERROR"), "{server} does not take a notify: {text}");
+    Ok(())
+}
+
+/// Returns the whole zone, by a transfer, in a fixed order.
+pub fn transfer(netns: &Netns, client: IpAddr, server: IpAddr) -> Result<Vec<String>> {
+    let text = kdig(netns, client, server, &["example.org", "AXFR"].map(str::to_owned))?;
+    ensure!(
+        !text.contains("ERROR") && text.contains(" records)"),
+        "{client} got no zone from {server}: {text}"
+    );
+    let mut records: Vec<String> =
+        text.lines().filter(|line| !line.is_empty() && !line.starts_with(';')).map(str::to_owned).collect();
+    records.sort();
+    Ok(records)
+}

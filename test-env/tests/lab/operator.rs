@@ -1,0 +1,494 @@
+//! An operator's commands to a running cluster, and their answers.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::os::unix::fs::PermissionsExt;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+use onemac_test_env::dns::Prober;
+use onemac_test_env::machine::undisturbed;
+use onemac_test_env::{Host, Lab, Plan, addr, owned_slices};
+use serde_json::Value;
+
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Runs a command on a host; fails unless it ends with that code and prints all these words.
+fn says(host: &Host, code: i32, arguments: &[&str], words: &[&str]) -> Result<String> {
+    let ended = host.onemac(arguments)?;
+    let said = format!("{}{}", ended.stdout, ended.stderr);
+    ensure!(ended.code == code, "{arguments:?} ended with {:?} and said:\n{said}", ended.code);
+    for word in words {
+        ensure!(said.contains(word), "{arguments:?} did not say {word:?} but:\n{said}");
+    }
+    Ok(said)
+}
+
+fn row(status: &Value, host: &str) -> Result<Value> {
+    let rows = status["hosts"].as_array().context("no hosts")?;
+    rows.iter().find(|h| h["name"] == host).cloned().context("no such host")
+}
+
+fn wait_for(lab: &Lab, what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+    lab.wait_until(what, PATIENCE, &mut condition).map(drop)
+}
+
+/// Opens a client's connection to the echo server of the host that serves it; it lives until dropped.
+fn connect(lab: &Lab, client: Ipv4Addr) -> Result<TcpStream> {
+    lab.clients().within(|| {
+        let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None)?;
+        socket.bind(&SocketAddr::from((client, 0)).into())?;
+        socket
+            .connect_timeout(&SocketAddr::from((addr::VIP4, onemac_test_env::tcp::PORT)).into(), PATIENCE)?;
+        let stream = TcpStream::from(socket);
+        stream.set_read_timeout(Some(PATIENCE))?;
+        Ok(stream)
+    })
+}
+
+fn ask(stream: &mut TcpStream) -> Result<()> {
+    stream.write_all(b"x")?;
+    let mut answer = [0; 1];
+    stream.read_exact(&mut answer).context("no answer on a living connection")
+}
+
+/// Returns the host that owns a client.
+fn owner(lab: &Lab, client: IpAddr) -> Result<String> {
+    let ended = lab.host(1).onemac(&["owner", &client.to_string(), "--json"])?;
+    let answer: Value = serde_json::from_str(&ended.stdout)?;
+    Ok(answer["owner"].as_str().context("nobody owns the client")?.to_owned())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_drain_and_weight_zero_name_the_sessions_that_they_break() -> Result<()> {
+    let mut plan = Plan::hosts(2);
+    plan.definition.more = "services:\n  - { name: vpn, ports: [1194], protocols: [udp] }\n".into();
+    let lab = Lab::start(&plan)?;
+    let sessions = "sessions by UDP (vpn)";
+    ensure!(!says(lab.host(1), 0, &["weight", "h1", "2"], &[])?.contains(sessions));
+    says(lab.host(1), 0, &["weight", "h1", "0"], &[sessions])?;
+    says(lab.host(1), 0, &["drain"], &[sessions]).map(drop)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn drain_resume_and_weight_here_and_elsewhere() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(3))?;
+    let here = lab.host(1);
+    says(here, 2, &["drain", "--host", "h9"], &["h9", "h1, h2, h3"])?;
+    says(here, 2, &["drain", "--service", "dns"], &["dns", "default"])?;
+    says(here, 2, &["owner", "198.18.0.1", "--service", "a b&c"], &["`a b&c`", "default"])?;
+    says(here, 2, &["weight", "h2", "101"], &["101"])?;
+    says(here, 0, &["resume"], &["h1"])?;
+
+    says(here, 0, &["drain", "--host", "h2", "--wait"], &["h2 is drained", "h2 has no connections left"])?;
+    let status = here.status()?;
+    ensure!(row(&status, "h2")?["state"] == "draining", "{status}");
+    ensure!(owned_slices(&lab.host(2).status()?)? == 0);
+    lab.wait_settled()?;
+    says(here, 0, &["drain"], &["h1"])?;
+    says(lab.host(3), 1, &["drain"], &["no other host", "h3", "resume"])?;
+    says(lab.host(3), 1, &["weight", "h3", "0"], &["no other host"])?;
+    says(lab.host(3), 0, &["resume", "--host", "h1"], &["h1"])?;
+    says(here, 0, &["resume", "--host", "h2"], &["h2"])?;
+    says(here, 0, &["weight", "h3", "2"], &["h3", "2"])?;
+    wait_for(&lab, "h3 to own half", || Ok(owned_slices(&lab.host(3).status()?)? == 512))?;
+    ensure!(row(&here.status()?, "h3")?["weight"] == 2);
+
+    // A dead host cannot get a command, and the error says so.
+    lab.host(2).kill_agent();
+    wait_for(&lab, "h2 to be gone", || Ok(row(&here.status()?, "h2")?["alive"] == false))?;
+    says(here, 1, &["drain", "--host", "h2"], &["h2", "unreachable"])?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_last_host_with_a_working_server_is_not_taken_out() -> Result<()> {
+    let mut plan = Plan::hosts(2);
+    plan.definition.more = "services:\n  - { name: web, ports: [80], check: { type: tcp, interval: 200ms, timeout: 200ms, fall: 2 } }\n  \
+                            - { name: pin, ports: [82], hosts: [h2] }\n"
+        .into();
+    let lab = Lab::build(&plan)?;
+    let _server = lab.host(1).start_server(80)?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    wait_for(&lab, "web to be well on h1 alone", || {
+        let hosts = lab.host(1).status()?["hosts"].clone();
+        Ok(hosts[0]["services"]["web"]["healthy"] == true && hosts[1]["services"]["web"]["healthy"] == false)
+    })?;
+    let refused = ["no other host can serve web", "h2"];
+    says(lab.host(1), 1, &["drain"], &refused)?;
+    says(lab.host(1), 1, &["weight", "h1", "0"], &refused)?;
+    says(lab.host(2), 1, &["drain", "--service", "pin"], &["h2 is the last one"])?;
+    says(lab.host(2), 0, &["drain"], &["nobody else may serve pin"])?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_healthy_start_alarms_nobody_and_a_service_that_was_never_well_does_not_flap() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(3))?;
+    for host in lab.hosts() {
+        let log = host.agent_log(100);
+        ensure!(!log.contains(" WARN ") && !log.contains("check the cable"), "{}:\n{log}", host.name());
+    }
+    let check = "{ type: tcp, interval: 200ms, timeout: 200ms, fall: 2, rise: 20 }";
+    let mut next = lab.definition().clone();
+    next.more = format!("services: [{{ name: web, ports: [80], check: {check} }}, {{ name: default }}]\n");
+    for host in lab.hosts() {
+        host.write_definition(&next)?;
+        says(host, 0, &["reload"], &[])?;
+    }
+    for host in lab.hosts() {
+        let mut web = Value::Null;
+        wait_for(&lab, "web to be ill", || {
+            let status = host.status()?;
+            let services = status["services"].as_array().context("no services")?;
+            web = services.iter().find(|service| service["name"] == "web").context("no web yet")?.clone();
+            Ok(web["healthy"] == false)
+        })?;
+        ensure!(web["held_out_s"].is_null(), "it flaps: {web}");
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn what_the_operator_has_decided_outlasts_the_agent() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(3))?;
+    let [here, two, three] = [1, 2, 3].map(|number| lab.host(number));
+    says(here, 0, &["drain", "--host", "h2"], &["h2"])?;
+    says(here, 0, &["weight", "h3", "3"], &["h3"])?;
+    let as_decided =
+        || Ok([two, three].map(|h| h.status().and_then(|s| owned_slices(&s)).ok()) == [Some(0), Some(768)]);
+    wait_for(&lab, "h3 to own three quarters", as_decided)?;
+    ensure!(two.stop_agent()?.success());
+    two.start_agent()?;
+    three.kill_agent();
+    wait_for(&lab, "h3 to be gone", || Ok(row(&here.status()?, "h3")?["alive"] == false))?;
+    three.start_agent()?;
+    wait_for(&lab, "both to be as before", as_decided)?;
+    ensure!(row(&here.status()?, "h2")?["state"] == "draining", "{}", here.status()?);
+    says(two, 0, &["resume"], &["h2"])?;
+    ensure!(two.stop_agent()?.success());
+    two.start_agent()?;
+    wait_for(&lab, "h2 to serve", || Ok(owned_slices(&two.status()?)? > 200))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_host_that_serves_nobody_says_how_it_is_restarted() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2))?;
+    let two = lab.host(2);
+    two.set_cable(false)?;
+    wait_for(&lab, "h2 to be out", || Ok(two.status()?["state"] == "joining"))?;
+    says(two, 1, &["restart"], &["systemctl restart onemac"])?;
+    two.set_cable(true)?;
+    lab.wait_settled().map(drop)
+}
+
+/// An operator who was told that a command has failed may have done something else instead.
+#[test]
+#[ignore = "needs root"]
+fn a_command_that_nobody_waits_for_is_not_carried_out() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(3))?;
+    let [here, two] = [1, 2].map(|number| lab.host(number));
+    two.signal_agent(Signal::SIGSTOP)?;
+    // One command comes from another host, which does not know yet, and one from the host itself.
+    says(here, 1, &["weight", "h2", "7"], &["h2"])?;
+    says(two, 1, &["drain"], &["does not answer"])?;
+    two.signal_agent(Signal::SIGCONT)?;
+    lab.wait_settled()?;
+    let status = two.status()?;
+    let me = row(&status, "h2")?;
+    ensure!(me["weight"] == 1 && me["state"] == "serving", "{status}\n{}", two.agent_log(50));
+    says(two, 0, &["weight", "h2", "2"], &["h2"])?;
+    says(here, 0, &["drain", "--host", "h2"], &["h2"]).map(drop)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_drain_that_waits_tells_what_is_left_and_a_leave_can_be_taken_back() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
+    lab.start_echoes()?;
+    let client = Ipv4Addr::new(198, 18, 0, 77);
+    let name = owner(&lab, client.into())?;
+    let host = lab.host_named(&name)?;
+    let mut stream = connect(&lab, client)?;
+    ask(&mut stream)?;
+
+    let program = host.program()?;
+    let run_dir = host.run_dir();
+    let mut waiting = host
+        .netns()
+        .command(program.to_str().context("a strange path")?)
+        .args(["drain", "--wait", "--run-dir"])
+        .arg(&run_dir)
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let mut lines = BufReader::new(waiting.stdout.take().context("no pipe")?).lines();
+    let told =
+        lines.by_ref().map_while(Result::ok).find(|line| line.starts_with("1 connection left on slice"));
+    ensure!(told.is_some(), "it did not tell what is left");
+    ensure!(row(&host.status()?, &name)?["connections"] == 1, "{}", host.status()?);
+    let status = host.status()?;
+    ensure!(
+        status["moving"][0]["connections"] == 1 || status["moving"].as_array().is_some_and(|m| m.len() > 1)
+    );
+    ask(&mut stream)?;
+    ensure!(waiting.try_wait()?.is_none(), "it did not wait");
+
+    // The agent is told to end, waits for the connection, and is then asked to stay for good.
+    host.signal_agent(Signal::SIGTERM)?;
+    wait_for(&lab, "it to leave", || Ok(host.status()?["state"] == "leaving"))?;
+    ask(&mut stream)?;
+    says(host, 1, &["restart"], &["is leaving", "onemac resume"])?;
+    says(host, 0, &["resume"], &[&name])?;
+    wait_for(&lab, "it to stay", || Ok(host.status()?["state"] == "serving"))?;
+    ensure!(waiting.wait()?.code() == Some(1), "it did not notice that it waits in vain");
+    ask(&mut stream)?;
+
+    host.signal_agent(Signal::SIGTERM)?;
+    wait_for(&lab, "it to leave", || Ok(host.status()?["state"] == "leaving"))?;
+    ask(&mut stream)?;
+    drop(stream);
+    let ended = host.wait_agent_exit(PATIENCE)?;
+    ensure!(ended.success(), "{ended}: {}", host.agent_log(20));
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_definition_is_reloaded_when_all_have_it_and_a_bad_one_changes_nothing() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(3))?;
+    let (first, second) = (lab.host(1), lab.host(2));
+    let mut good = lab.definition().clone();
+    good.hosts.pop();
+    first.write_definition(&good)?;
+    second.write_definition(&good)?;
+    first.start_agent()?;
+    second.start_agent()?;
+    let serves = |host: &Host, slices: u64| -> Result<bool> {
+        Ok(host.status().and_then(|s| owned_slices(&s)).ok() == Some(slices))
+    };
+    wait_for(&lab, "two hosts to serve", || Ok(serves(first, 512)? && serves(second, 512)?))?;
+
+    std::fs::write(first.definition_path(), format!("{good}\nsliices: 7\n"))?;
+    says(first, 2, &["reload"], &["sliices", "slices"])?;
+    let mut other = good.clone();
+    other.slices = 256;
+    other.heartbeat = Some("50ms".into());
+    first.write_definition(&other)?;
+    says(first, 2, &["reload"], &["slices", "timing.heartbeat", "nothing was changed"])?;
+    first.write_definition(&good)?;
+    says(first, 0, &["reload"], &["has not changed"])?;
+
+    // Another address, another weight.
+    let mut next = good.clone();
+    let vip = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 54));
+    next.vips.push(vip);
+    next.hosts[0].weight = 3;
+    first.write_definition(&next)?;
+    says(first, 0, &["reload"], &["h2", "onemac reload"])?;
+    ensure!(first.status()?["staged"]["waits_for"][0] == "h2", "{}", first.status()?);
+    ensure!(owned_slices(&first.status()?)? == 512, "half a reload changed something");
+    second.write_definition(&next)?;
+    second.signal_agent(nix::sys::signal::Signal::SIGHUP)?;
+    wait_for(&lab, "the new weights", || Ok(serves(first, 768)? && serves(second, 256)?))?;
+    let ping = || lab.clients().run("ping", &["-c1", "-W1", &vip.to_string()]).is_ok();
+    wait_for(&lab, "the new address to answer", || Ok(ping()))?;
+
+    // A third host comes, the first one goes, and the address with it.
+    let mut last = Plan::hosts(3).definition;
+    last.hosts.remove(0);
+    lab.host(3).write_definition(&last)?;
+    lab.host(3).start_agent()?;
+    for host in [first, second] {
+        host.write_definition(&last)?;
+        says(host, 0, &["reload"], &[])?;
+    }
+    let ended = first.wait_agent_exit(PATIENCE)?;
+    ensure!(ended.success(), "{ended}: {}", first.agent_log(30));
+    wait_for(&lab, "the new host to serve", || Ok(serves(second, 512)? && serves(lab.host(3), 512)?))?;
+    ensure!(!ping(), "the address that was taken out still answers");
+    Ok(())
+}
+
+/// Restarted hosts must still know the host, although it is in no definition any more.
+#[test]
+#[ignore = "needs root"]
+fn a_host_that_was_taken_out_keeps_its_connections_while_others_start_anew() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(3).lease("3s"))?;
+    lab.start_echoes()?;
+    let of_third = (1..200).map(|n| Ipv4Addr::new(198, 18, 0, n));
+    let client =
+        of_third.into_iter().find(|client| owner(&lab, (*client).into()).is_ok_and(|name| name == "h3"));
+    let mut stream = connect(&lab, client.context("h3 has no client")?)?;
+    ask(&mut stream)?;
+    let mut rest = lab.definition().clone();
+    rest.hosts.pop();
+    for host in lab.hosts() {
+        host.write_definition(&rest)?;
+        says(host, 0, &["reload"], &[])?;
+    }
+    let third = lab.host(3);
+    wait_for(&lab, "h3 to leave", || Ok(third.status()?["state"] == "leaving"))?;
+    let incarnation = third.incarnation()?;
+    ask(&mut stream)?;
+    for command in [&["restart"][..], &["resume"]] {
+        says(third, 1, command, &["h3 was taken out of the definition"])?;
+    }
+    says(lab.host(1), 0, &["restart"], &[])?;
+    std::thread::sleep(Duration::from_secs(5));
+    ask(&mut stream)?;
+    lab.host(2).signal_agent(Signal::SIGKILL)?;
+    lab.host(2).wait_agent_exit(PATIENCE)?;
+    std::thread::sleep(Duration::from_secs(5));
+    lab.host(2).start_agent()?;
+    let both =
+        || Ok(owned_slices(&lab.host(1).status()?)? == 512 && owned_slices(&lab.host(2).status()?)? == 512);
+    wait_for(&lab, "h2 to be back", both)?;
+    std::thread::sleep(Duration::from_secs(5));
+    ask(&mut stream)?;
+    ensure!(third.incarnation()? == incarnation, "h3 has lost its lease: {}", third.agent_log(20));
+    drop(stream);
+    ensure!(third.wait_agent_exit(PATIENCE)?.success(), "{}", third.agent_log(20));
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_program_is_started_anew_in_the_same_life_or_not_at_all() -> Result<()> {
+    // A killed agent must be started, and its reports must arrive, within a lease.
+    let lab = Lab::build(&Plan::hosts(3).lease("10s"))?;
+    let host = lab.host(2);
+    let [program, other] = ["program", "other"].map(|name| lab.dir().join(name));
+    std::fs::copy(host.program()?, &program)?;
+    host.install_program(&program)?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    let before = host.status()?;
+    says(host, 0, &["restart"], &["h2", "same incarnation"])?;
+    // A second restart follows at once: first the package restarts the agent, then the operator does.
+    says(host, 0, &["restart"], &["same incarnation"])?;
+    lab.wait_settled()?;
+    // An agent opens and closes some files all the time; only descriptors that each program leaves to the next would add up.
+    let open = || -> Result<usize> {
+        let pid = host.agent_pid().context("no agent")?;
+        Ok(std::fs::read_dir(format!("/proc/{pid}/fd"))?.count())
+    };
+    let files = open()?;
+    for _ in 0..5 {
+        says(host, 0, &["restart"], &["same incarnation"])?;
+        lab.wait_settled()?;
+    }
+    ensure!(open()? < files + 5, "{files} open files became {}", open()?);
+    let after = host.status()?;
+    ensure!(
+        before["incarnation"] == after["incarnation"] && before["run"] != after["run"],
+        "{before} {after}"
+    );
+    ensure!(owned_slices(&before)? == owned_slices(&after)?);
+
+    // The agent could not start with this definition, so it continues unchanged.
+    std::fs::write(host.definition_path(), "cluster: [")?;
+    says(host, 2, &["restart"], &["does not accept the definition", "goes on"])?;
+    ensure!(host.status()?["run"] == after["run"]);
+    host.write_definition(lab.definition())?;
+
+    // Nor with a definition that is not in force: its incarnation could not continue.
+    let other_weight = lab.definition().to_string().replacen("weight: 1", "weight: 2", 1);
+    ensure!(other_weight != lab.definition().to_string());
+    std::fs::write(host.definition_path(), other_weight)?;
+    says(host, 2, &["restart"], &["not the definition in force", "onemac reload", "goes on"])?;
+    ensure!(host.status()?["run"] == after["run"]);
+    host.write_definition(lab.definition())?;
+
+    // Nor does it restart as a program with another version of the protocol.
+    let script =
+        "#!/bin/sh\nif [ \"$1\" = --version ]; then echo 'onemac 99.0.0 (protocol 99)'; exit; fi\nexec";
+    std::fs::write(&other, format!("{script} {} \"$@\"\n", program.display()))?;
+    std::fs::set_permissions(&other, PermissionsExt::from_mode(0o755))?;
+    host.install_program(&other)?;
+    says(host, 1, &["restart"], &["onemac 99.0.0 (protocol 99)", "systemctl restart onemac", "goes on"])?;
+    host.install_program(&program)?;
+    ensure!(host.status()?["run"] == after["run"]);
+
+    // Killed after the file has changed, the agent continues with the definition in force, and then reads the file. A broken one
+    // changes nothing.
+    let more = lab.definition().to_string().replacen("weight: 1", "weight: 3", 1);
+    for (file, staged) in [("cluster: [".to_owned(), false), (more, true)] {
+        std::fs::write(host.definition_path(), file)?;
+        host.kill_agent();
+        host.start_agent()?;
+        wait_for(&lab, "it to go on", || {
+            let back = host.status()?;
+            ensure!(back["incarnation"] == before["incarnation"], "{back}");
+            Ok(back["staged"].is_object() == staged)
+        })?;
+    }
+    host.write_definition(lab.definition())?;
+    says(host, 0, &["reload"], &["has not changed"])?;
+
+    // Killed and started within its lease, the agent continues too, and so do its operator's decisions.
+    says(host, 0, &["drain"], &[])?;
+    lab.wait_settled()?;
+    host.kill_agent();
+    host.start_agent()?;
+    wait_for(&lab, "it to be back", || Ok(host.status().is_ok_and(|s| s["view"]["agreed"] == true)))?;
+    let back = host.status()?;
+    ensure!(back["state"] == "draining" && back["incarnation"] == before["incarnation"], "{back}");
+    // The host must not take its own former incarnation for a stranger.
+    std::thread::sleep(Duration::from_secs(5));
+    let later = host.status()?;
+    ensure!(later["problems"] == before["problems"], "{later}");
+    Ok(())
+}
+
+/// The program that takes another's place knows the others' acknowledgements: the lease continues.
+#[test]
+#[ignore = "needs root"]
+fn a_restart_under_majority_keeps_its_life() -> Result<()> {
+    undisturbed(every_host_restarts_under_majority)
+}
+
+fn every_host_restarts_under_majority() -> Result<()> {
+    let mut plan = Plan::hosts(3);
+    plan.definition.more = "partition: majority\n".to_owned();
+    let lab = Lab::start(&plan)?;
+    // Other hosts answer their own queries in any case; a host without its lease answers none.
+    let watch = Prober::new(lab.clients(), 100, 100).watch(Duration::from_millis(100))?;
+    for host in lab.hosts() {
+        // A peer counts after it has acknowledged for an expiry.
+        std::thread::sleep(Duration::from_secs(5));
+        let before = host.status()?;
+        says(host, 0, &["restart"], &[&host.name(), "same incarnation"])?;
+        lab.wait_settled()?;
+        let after = host.status()?;
+        ensure!(before["run"] != after["run"], "it was not started anew: {after}");
+        ensure!(before["incarnation"] == after["incarnation"], "{}", host.agent_log(30));
+        ensure!(owned_slices(&before)? == owned_slices(&after)?, "{before} {after}");
+    }
+    let log = watch.stop()?;
+    log.ensure_never_twice("through the restarts")?;
+    // A restart itself may lose some of a moment's queries. A host that loses its lease answers no client for more than an
+    // expiry: hundreds of queries.
+    eprintln!("{} of {} queries were lost in three restarts", log.lost(), log.queries());
+    ensure!(log.lost() * 200 <= log.queries(), "{} of {} queries were lost", log.lost(), log.queries());
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_agent_whose_run_directory_was_removed_answers_again() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
+    let (host, life) = (lab.host(1), lab.host(1).incarnation()?);
+    std::fs::remove_dir_all(host.run_dir())?;
+    wait_for(&lab, "it to answer", || Ok(host.status().is_ok()))?;
+    ensure!(host.incarnation()? == life, "it has begun anew");
+    Ok(())
+}

@@ -1,0 +1,182 @@
+//! The host's own address, its own connections, and packets of other machines: undisturbed.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use onemac_test_env::frames::{self, Injector, mac};
+use onemac_test_env::{Capture, Host, Lab, Pinger, Plan, addr, client_v4, client_v6, warns_of};
+
+const PATIENCE: Duration = Duration::from_secs(20);
+const PORT: u16 = 9000;
+
+/// Connection to a host's own address that is used now and again.
+struct Line {
+    stream: BufReader<TcpStream>,
+    what: String,
+}
+
+impl Line {
+    fn open(lab: &Lab, client: IpAddr, host: &Host, address: IpAddr) -> Result<Self> {
+        let what = format!("the connection of {client} to {address}");
+        let stream = lab.clients().within(|| {
+            let socket = socket2::Socket::new(
+                socket2::Domain::for_address((address, PORT).into()),
+                socket2::Type::STREAM,
+                None,
+            )?;
+            socket.bind(&SocketAddr::new(client, 0).into())?;
+            socket.connect_timeout(&SocketAddr::new(address, PORT).into(), PATIENCE)?;
+            Ok(TcpStream::from(socket))
+        })?;
+        stream.set_read_timeout(Some(PATIENCE))?;
+        let mut line = Self { stream: BufReader::new(stream), what };
+        let mut name = String::new();
+        line.stream.read_line(&mut name)?;
+        ensure!(name.trim() == host.name(), "{name} answers at {address}");
+        Ok(line)
+    }
+
+    fn use_it(&mut self, when: &str) -> Result<()> {
+        let mut exchange = || -> Result<()> {
+            writeln!(self.stream.get_mut(), "1000")?;
+            self.stream.read_exact(&mut [0; 1000])?;
+            Ok(())
+        };
+        exchange().with_context(|| format!("{} broke {when}", self.what))
+    }
+}
+
+/// The kernel would take the shared address to ask from, although that is deprecated, and other hosts would get the answers.
+#[test]
+#[ignore = "needs root"]
+fn a_host_without_an_own_ipv6_address_is_told() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(2))?;
+    let host = lab.host(1);
+    // The router's link-local address follows from its MAC address.
+    host.netns().ip(&format!(
+        "addr del {}/64 dev eth0\nroute replace default via fe80::ff:fe00:1 dev eth0",
+        host.v6()
+    ))?;
+    lab.start_agents()?;
+    let tells = || Ok(warns_of(&host.status()?, "no IPv6 address of its own"));
+    lab.wait_until("a warning", PATIENCE, tells)?;
+    host.netns().ip(&format!("addr add {}/64 dev eth0 nodad", host.v6()))?;
+    lab.wait_until("the warning to go", PATIENCE, || Ok(!tells()?)).map(drop)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_hosts_own_address_is_undisturbed_through_start_stop_kill_and_clean() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(2))?;
+    let host = lab.host(1);
+    let _server = host.start_server(PORT)?;
+    let addresses: [IpAddr; 2] = [host.v4().into(), host.v6().into()];
+    let mut lines = vec![
+        Line::open(&lab, client_v4(1)[0], host, addresses[0])?,
+        Line::open(&lab, client_v6(1)[0], host, addresses[1])?,
+    ];
+    let mut pings = Vec::new();
+    for address in addresses {
+        pings.push(Pinger::start(lab.clients(), address, lab.dir())?);
+        pings.push(Pinger::start(lab.neighbour(), address, lab.dir())?);
+        // Also from the host outwards.
+        let router: IpAddr = if address.is_ipv4() { addr::ROUTER4.into() } else { addr::ROUTER6.into() };
+        pings.push(Pinger::start(host.netns(), router, lab.dir())?);
+    }
+    let mut check = |when: &str| {
+        for line in &mut lines {
+            line.use_it(when)?;
+        }
+        // New connections work too; the neighbour has to ask for the host's MAC address again.
+        lab.neighbour().ip("neigh flush all")?;
+        for (client, address) in [(client_v4(2)[1], addresses[0]), (client_v6(2)[1], addresses[1])] {
+            Line::open(&lab, client, host, address)
+                .and_then(|mut line| line.use_it(when))
+                .context(when.to_owned())?;
+        }
+        Ok::<(), anyhow::Error>(())
+    };
+
+    check("before the start")?;
+    lab.start_agents()?;
+    check("during the start")?;
+    lab.wait_settled()?;
+    check("while serving")?;
+    host.stop_agent()?;
+    check("after the stop")?;
+    host.start_agent()?;
+    lab.wait_settled()?;
+    host.kill_agent();
+    check("after the kill")?;
+    host.start_agent()?;
+    lab.wait_settled()?;
+    check("after the take-over")?;
+    host.kill_agent();
+    let clean = host.onemac(&["clean"])?;
+    ensure!(clean.code == 0, "{clean:?}");
+    check("after the clean")?;
+    pings.into_iter().try_for_each(Pinger::ensure_undisturbed)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn hosts_that_are_routers_forward_nothing_that_was_flooded_to_them() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(3))?;
+    for host in lab.hosts() {
+        // The strictest case: the host is a router, with redirects allowed as by default.
+        host.netns().sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv6.conf.all.forwarding", "1")])?;
+    }
+    lab.start_nameservers()?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    let taps = lab
+        .hosts()
+        .iter()
+        .map(|host| Capture::start(lab.switch().netns(), &host.port()))
+        .collect::<Result<Vec<_>>>()?;
+
+    // A switch floods frames to unknown destinations: here to the cluster MAC, with packets for other machines.
+    let wire = Injector::open(lab.neighbour(), "eth0")?;
+    let (us, cluster) = (mac(addr::NEIGHBOUR_MAC), mac(addr::CLUSTER_MAC));
+    let sources: [IpAddr; 2] = [addr::NEIGHBOUR4.into(), addr::NEIGHBOUR6.into()];
+    let mut others = Vec::new();
+    others.extend([client_v4(3), client_v6(3)].concat());
+    others.extend([
+        IpAddr::from(addr::ROUTER4),
+        addr::ROUTER6.into(),
+        lab.host(1).v4().into(),
+        lab.host(1).v6().into(),
+    ]);
+    for target in &others {
+        let source = sources[usize::from(target.is_ipv6())];
+        for _ in 0..5 {
+            wire.send(&frames::udp_datagram(us, cluster, (source, 4000), (*target, 4001), b"astray"))?;
+        }
+    }
+    // The answer to a later packet for the shared address shows that the frames have arrived.
+    let prober = onemac_test_env::dns::Prober::at(
+        lab.neighbour(),
+        vec![addr::NEIGHBOUR4.into(), addr::NEIGHBOUR6.into()],
+    );
+    prober.udp()?.ensure_once("UDP from the LAN")?;
+
+    for (tap, host) in taps.into_iter().zip(lab.hosts()) {
+        let frames_seen = tap.stop()?;
+        let astray = |frame: &onemac_test_env::Frame| frame.data.windows(6).any(|window| window == b"astray");
+        ensure!(
+            frames_seen.iter().any(|frame| frame.outgoing && astray(frame)),
+            "nothing reached {}",
+            host.name()
+        );
+        for frame in frames_seen.iter().filter(|frame| !frame.outgoing) {
+            // Copies, redirects (ICMP type 5, ICMPv6 type 137), errors that quote the packet: the capture would show all.
+            ensure!(!astray(frame), "{} sent a copy, or an answer that quotes it: {frame:?}", host.name());
+            let kind = frames::icmp(&frame.data).map(|(kind, _)| kind);
+            let v4 = frames::addresses(&frame.data).is_some_and(|(from, _)| from.is_ipv4());
+            ensure!(kind != Some(if v4 { 5 } else { 137 }), "{} sent a redirect", host.name());
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,206 @@
+//! Pictures of `onemac top` and of the page: in a real terminal and a real browser, on one host of a cluster that goes through
+//! its possible states.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use onemac_test_env::{Browser, Host, Lab, Plan, Terminal};
+use serde_json::json;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+const PAGE: &str = "http://127.0.0.1:9946/";
+
+/// Script that returns the age of the newest event about a host that is gone, by the page; null if it has none.
+const SINCE_GONE: &str = "(() => {
+    const gone = [...document.querySelectorAll('.events li')].find((it) => it.textContent.includes('h2 is gone'));
+    return gone ? Date.now() - Date.parse(gone.querySelector('time').dateTime) : null;
+})()";
+
+/// Both pictures of a lab as its first host sees it.
+struct Pictures<'a> {
+    lab: &'a Lab,
+    browser: Browser,
+    top: Terminal,
+    /// Directory where the pictures are kept for people.
+    kept: PathBuf,
+}
+
+impl<'a> Pictures<'a> {
+    fn open(lab: &'a Lab) -> Result<Self> {
+        let here = lab.host(1);
+        let program = here.program()?;
+        let mut top = here.netns().command(program.to_str().context("a strange path")?);
+        top.args(["top", "--run-dir"]).arg(here.run_dir());
+        let kept = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("pictures");
+        fs::create_dir_all(&kept)?;
+        let browser = Browser::open(here.netns(), lab.dir(), PAGE)?;
+        Ok(Pictures { lab, browser, top: Terminal::run(&top, lab.dir())?, kept })
+    }
+
+    /// Waits until the terminal and the page show all these words, and keeps both pictures.
+    fn show(&mut self, state: &str, in_both: &[&str], on_page: &[&str], in_top: &[&str]) -> Result<()> {
+        let mut screen = String::new();
+        self.lab.wait_until(&format!("top to show: {state}"), PATIENCE, || {
+            screen = self.top.text()?;
+            has(&screen, &[in_both, in_top].concat())
+        })?;
+        self.lab.wait_until(&format!("the page to show: {state}"), PATIENCE, || {
+            has(&self.browser.text()?, &[in_both, on_page].concat())
+        })?;
+        let name = state.replace(' ', "-");
+        fs::write(self.kept.join(format!("{name}.txt")), screen)?;
+        let picture = self.kept.join(format!("{name}.png"));
+        self.browser.picture(&picture)?;
+        let bytes = fs::read(&picture)?;
+        ensure!(
+            bytes.starts_with(b"\x89PNG") && bytes.len() > 20_000,
+            "an empty picture: {} bytes",
+            bytes.len()
+        );
+        Ok(())
+    }
+
+    fn well(&mut self) -> Result<()> {
+        self.lab.wait_settled()?;
+        let words = ["All is well. 3 of 3 hosts are alive.", "h2 ● serving", "default"];
+        self.show("healthy", &[], &words, &["nothing is wrong", "h2 serving"])
+    }
+}
+
+/// Starts `hosts` hosts that serve, each with the page.
+fn with_page(hosts: u8) -> Result<Lab> {
+    let mut plan = Plan::hosts(hosts);
+    plan.definition.more = "metrics: { listen: \"127.0.0.1:9946\" }\n".to_owned();
+    let lab = Lab::build(&plan)?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    Ok(lab)
+}
+
+/// Whether a text has all these words, regardless of line breaks.
+fn has(text: &str, words: &[&str]) -> Result<bool> {
+    let flat = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let missing: Vec<_> = words.iter().filter(|words| !flat.contains(**words)).collect();
+    ensure!(missing.is_empty(), "{missing:?} is missing in\n{text}");
+    Ok(true)
+}
+
+/// Restarts an agent with other files.
+fn start_with(host: &Host, files: impl FnOnce() -> Result<()>) -> Result<()> {
+    host.kill_agent();
+    files()?;
+    // As after a boot: there is no incarnation to continue.
+    fs::remove_dir_all(host.run_dir())?;
+    fs::create_dir_all(host.run_dir())?;
+    host.start_agent()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_terminal_and_the_page_show_the_state_of_the_cluster() -> Result<()> {
+    let lab = with_page(3)?;
+    let definition = lab.definition();
+    let mut pictures = Pictures::open(&lab)?;
+    let (here, second, third) = (lab.host(1), lab.host(2), lab.host(3));
+    pictures.well()?;
+
+    let died = Instant::now();
+    second.power_off()?;
+    let mut late = None;
+    lab.wait_until("the page to follow a death", PATIENCE, || {
+        late = pictures.browser.value(SINCE_GONE)?.as_f64();
+        Ok(late.is_some())
+    })?;
+    let late = late.context("no event")? / 1000.0;
+    eprintln!(
+        "a host's death is on the page after {:.2} s, {late:.2} s after the agent knew it",
+        died.elapsed().as_secs_f64()
+    );
+    pictures.show(
+        "one dead",
+        &["h2 is gone: silent for"],
+        &["2 of 3 hosts are alive", "h2 ✕ gone"],
+        &["h2 gone"],
+    )?;
+    second.power_on()?;
+    pictures.well()?;
+
+    // The keys of `top` itself send the command.
+    pictures.top.press(&["End", "d"])?;
+    lab.wait_until("the question", PATIENCE, || has(&pictures.top.text()?, &["y/n Drain h3?"]))?;
+    pictures.top.press(&["y"])?;
+    let page = ["h3 ▼ draining", "default: h1 50 %, h2 50 %"];
+    pictures.show("one draining", &[], &page[..1], &["h3 draining", "h3 is drained of everything"])?;
+    let ring = "document.querySelector('.rings svg').getAttribute('aria-label')";
+    lab.wait_until("the ring to show two hosts", PATIENCE, || Ok(pictures.browser.value(ring)? == page[1]))?;
+    pictures.top.press(&["r", "y"])?;
+    pictures.well()?;
+
+    // The host receives no frames of other machines.
+    let rules = format!(
+        "add table netdev deaf; add chain netdev deaf out {{ type filter hook egress device {} priority 0; policy drop; }}",
+        here.port()
+    );
+    lab.switch().netns().run("nft", &[&rules])?;
+    pictures.show(
+        "one deaf",
+        &["this host hears nothing: no frame of another machine has come in by eth0"],
+        &[],
+        &[],
+    )?;
+    lab.switch().netns().run("nft", &["delete table netdev deaf"])?;
+    pictures.well()?;
+
+    lab.switch().part(&["h1"], &["h2", "h3"], "")?;
+    pictures.show(
+        "split",
+        &["h2, h3 are gone", "the network between the hosts is split"],
+        &["h1 hears no other host"],
+        &[],
+    )?;
+    lab.switch().join()?;
+    pictures.well()?;
+
+    start_with(third, || third.write_secret(&"5a".repeat(32), 0o600))?;
+    pictures.show("wrong secret", &["datagrams from h3 fail authentication"], &[], &[])?;
+    start_with(third, || {
+        fs::copy(here.dir().join("secret.key"), third.dir().join("secret.key"))?;
+        let mut other = definition.clone();
+        other.hosts[0].weight = 7;
+        third.write_definition(&other)
+    })?;
+    pictures.show("another definition", &["another cluster definition is in use on h3"], &[], &[])?;
+    start_with(third, || third.write_definition(definition))?;
+    pictures.well()?;
+
+    pictures.top.press(&["q"])?;
+    lab.wait_until("top to end", PATIENCE, || Ok(pictures.top.text().is_err()))?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_page_fits_a_phone_and_the_night_and_asks_nobody_else() -> Result<()> {
+    let lab = with_page(2)?;
+    let mut browser = Browser::open(lab.host(1).netns(), lab.dir(), PAGE)?;
+    // The text is there before its style.
+    lab.wait_until("the page", PATIENCE, || {
+        Ok(has(&browser.text()?, &["All is well"])? && browser.value("document.readyState")? == "complete")
+    })?;
+    let paper = "getComputedStyle(document.body).backgroundColor";
+    let day = browser.value(paper)?;
+    let dark = json!({ "features": [{ "name": "prefers-color-scheme", "value": "dark" }] });
+    browser.ask("Emulation.setEmulatedMedia", &dark)?;
+    ensure!(browser.value(paper)? != day, "the page is {day} at night too");
+    let phone = json!({ "width": 360, "height": 740, "deviceScaleFactor": 2, "mobile": true });
+    browser.ask("Emulation.setDeviceMetricsOverride", &phone)?;
+    let width = browser.value("document.documentElement.scrollWidth")?;
+    ensure!(width.as_f64() <= Some(360.0), "the page is {width} wide on a phone");
+    browser.picture(&PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("phone.png"))?;
+    let elsewhere = "performance.getEntriesByType('resource').map((it) => it.name).filter((it) => !it.startsWith(location.origin))";
+    let asked = browser.value(elsewhere)?;
+    ensure!(asked == json!([]), "the page asks elsewhere: {asked}");
+    Ok(())
+}

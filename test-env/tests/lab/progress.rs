@@ -1,0 +1,34 @@
+//! Long work shows its progress to people, and only results to programs.
+
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use onemac_test_env::{Lab, Plan, Terminal, poll_until};
+
+const PATIENCE: Duration = Duration::from_secs(300);
+
+fn bench() -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_onemac-hostile"));
+    command.args(["--only", "calm", "--seconds", "5"]);
+    command
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_bench_tells_how_far_it_is_on_a_terminal_alone() -> Result<()> {
+    // The lab is only needed for its directory.
+    let lab = Lab::build(&Plan::hosts(1))?;
+    let terminal = Terminal::run(&bench(), lab.dir())?;
+    for step in ["building a lab of 4 hosts", " s of 5"] {
+        poll_until(PATIENCE, || Ok(terminal.text()?.contains(step)))?;
+    }
+    drop(terminal);
+
+    let ended = bench().output()?;
+    let (results, errors) = (String::from_utf8(ended.stdout)?, String::from_utf8(ended.stderr)?);
+    ensure!(results.starts_with("calm, 5 s: ") && !results.contains("measuring"), "{results}");
+    // A busy machine may miss the goal.
+    ensure!(errors.is_empty() || errors == "the goal was missed\n", "{errors}");
+    Ok(())
+}

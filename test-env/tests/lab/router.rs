@@ -1,0 +1,196 @@
+//! The shared address is a LAN's default gateway: every host forwards the clients of its slices.
+
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use onemac_test_env::{Lab, Plan, RealServer, addr, connect_from, owned_slices};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Clients of the LAN, in a network of their own on the same wire.
+const CLIENTS: u8 = 200;
+const PORT: u16 = 443;
+/// Bytes of each part of a download.
+const PART: usize = 100_000;
+
+/// Prepares a host as an operator would: it forwards, and translates what leaves by its outer card.
+fn make_router(lab: &Lab, number: usize) -> Result<()> {
+    let netns = lab.host(number).netns();
+    netns.sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv6.conf.all.forwarding", "1")])?;
+    netns.ip("route replace 198.19.0.0/24 dev eth0")?;
+    let rules = "table inet nat { chain out { type nat hook postrouting priority srcnat; oifname eth1 masquerade; }; }";
+    netns.run("nft", &[rules]).map(drop)
+}
+
+/// Connections of clients to a server outside, both ends.
+struct Downloads {
+    listener: TcpListener,
+    server: SocketAddr,
+    /// The address that the server sees is that of the host that forwards.
+    pairs: Vec<(TcpStream, TcpStream, IpAddr)>,
+}
+
+/// Waits until the server hears its client, or the client hears that its connection is gone.
+fn is_heard(near: &TcpStream, far: &mut TcpStream) -> Result<bool> {
+    let until = Instant::now() + PATIENCE;
+    far.set_read_timeout(Some(Duration::from_millis(50)))?;
+    while Instant::now() < until {
+        if far.read(&mut [0; 64]).is_ok_and(|length| length > 0) {
+            return Ok(true);
+        }
+        if near.take_error()?.is_some() {
+            return Ok(false);
+        }
+    }
+    bail!("neither end hears anything")
+}
+
+impl Downloads {
+    fn begin(lab: &Lab, outside: &RealServer, port: u16) -> Result<Self> {
+        let server = SocketAddr::new(outside.v4(), port);
+        let listener = outside.netns().within(|| Ok(TcpListener::bind(server)?))?;
+        let mut new = Self { listener, server, pairs: Vec::new() };
+        new.come(lab)?;
+        Ok(new)
+    }
+
+    /// Every client begins one more download.
+    fn come(&mut self, lab: &Lab) -> Result<()> {
+        for client in (1..=CLIENTS).map(|n| IpAddr::from([198, 19, 0, n])) {
+            let near = lab.neighbour().within(|| connect_from(client, self.server, PATIENCE))?;
+            near.set_read_timeout(Some(PATIENCE))?;
+            let (far, by) = self.listener.accept()?;
+            self.pairs.push((near, far, by.ip()));
+        }
+        Ok(())
+    }
+
+    /// Every client gets the next part; returns those whose connection is broken, by host.
+    fn go_on(&mut self) -> Result<BTreeMap<IpAddr, usize>> {
+        let mut broken = BTreeMap::new();
+        let part = vec![7; PART];
+        self.pairs.iter_mut().try_for_each(|(near, ..)| near.write_all(b"more"))?;
+        for (near, far, by) in &mut self.pairs {
+            if !is_heard(near, far)? {
+                *broken.entry(*by).or_default() += 1;
+                continue;
+            }
+            far.write_all(&part)?;
+            near.read_exact(&mut vec![0; PART])?;
+        }
+        Ok(broken)
+    }
+
+    fn by_host(&self) -> BTreeMap<IpAddr, usize> {
+        let mut count = BTreeMap::new();
+        self.pairs.iter().for_each(|(.., by)| *count.entry(*by).or_default() += 1);
+        count
+    }
+}
+
+/// Clients that exchange datagrams with a server outside, each with the address and port by which the server knows it.
+struct Sessions(UdpSocket, Vec<(UdpSocket, SocketAddr)>);
+
+impl Sessions {
+    fn begin(lab: &Lab, outside: &RealServer) -> Result<Self> {
+        let server = SocketAddr::new(outside.v4(), PORT);
+        let far = outside.netns().within(|| Ok(UdpSocket::bind(server)?))?;
+        far.set_read_timeout(Some(PATIENCE))?;
+        let mut clients = Vec::new();
+        for n in 1..=20 {
+            let near = lab.neighbour().within(|| Ok(UdpSocket::bind((Ipv4Addr::new(198, 19, 0, n), 0))?))?;
+            near.set_read_timeout(Some(PATIENCE))?;
+            near.connect(server)?;
+            near.send(b"first")?;
+            let (_, seen) = far.recv_from(&mut [0; 64])?;
+            far.send_to(b"answer", seen)?;
+            near.recv(&mut [0; 64])?;
+            clients.push((near, seen));
+        }
+        Ok(Self(far, clients))
+    }
+
+    /// Every client still has the same way out.
+    fn go_on(&self) -> Result<()> {
+        let Self(far, clients) = self;
+        for (near, known) in clients {
+            near.send(b"more")?;
+            let (_, seen) = far.recv_from(&mut [0; 64])?;
+            ensure!(seen == *known, "{near:?} came from {known}, and comes from {seen}");
+            far.send_to(b"answer", seen)?;
+            near.recv(&mut [0; 64])?;
+        }
+        Ok(())
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
+    let mut plan = Plan { gossip_network: true, ..Plan::hosts(2).lease("2s") };
+    plan.definition.more = "router: true\nservices: [{ name: default, track: sessions }]\n".into();
+    let lab = Lab::build(&plan)?;
+    let outside = RealServer::start_behind(&lab, 1)?;
+    let clients = (1..=CLIENTS).map(|n| format!("addr add 198.19.0.{n}/24 dev eth0\n"));
+    lab.neighbour().ip(&clients.collect::<String>())?;
+    lab.neighbour().ip(&format!(
+        "route add 10.77.0.0/24 via {}\nroute add 2001:db8:77::/64 via {}",
+        addr::VIP4,
+        addr::VIP6
+    ))?;
+
+    // Forwarding is off on the hosts.
+    let doctor = lab.host(1).onemac(&["doctor", &lab.host(1).definition_path().display().to_string()])?;
+    ensure!(doctor.code == 1 && doctor.stdout.contains("does not forward"), "{doctor:?}");
+    (1..=2).try_for_each(|number| make_router(&lab, number))?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+
+    let mut downloads = Downloads::begin(&lab, &outside, PORT)?;
+    let by_host = downloads.by_host();
+    ensure!(by_host.len() == 2 && by_host.values().all(|count| *count > 60), "{by_host:?}");
+    let pinged = lab.neighbour().run("ping", &["-c", "2", "-W", "5", &outside.v6().to_string()])?;
+    ensure!(pinged.contains(" 2 received") && !pinged.contains("DUP"), "{pinged}");
+
+    let sessions = Sessions::begin(&lab, &outside)?;
+
+    // A planned move: connections stay with their host, new ones go to the other.
+    let drained = lab.host(1).onemac(&["drain"])?;
+    ensure!(drained.code == 0, "{drained:?}");
+    lab.wait_settled()?;
+    let broken = downloads.go_on()?;
+    ensure!(broken.is_empty(), "broken by a drain: {broken:?}");
+    sessions.go_on().context("after a drain")?;
+    let (first, second) = (IpAddr::from([10, 77, 0, 11]), IpAddr::from([10, 77, 0, 12]));
+    let before = downloads.by_host();
+    downloads.come(&lab)?;
+    ensure!(downloads.by_host()[&first] == before[&first], "a drained host has got new connections");
+    lab.host(1).onemac(&["resume"])?;
+    lab.wait_settled()?;
+    let broken = downloads.go_on()?;
+    ensure!(broken.is_empty(), "broken by a return: {broken:?}");
+
+    sessions.go_on().context("after a return")?;
+
+    // A host that forwards no more leaves its clients to the other.
+    let owned = |host| lab.host(host).status().and_then(|status| owned_slices(&status));
+    lab.host(1).netns().sysctl(&[("net.ipv4.ip_forward", "0")])?;
+    lab.wait_until("the host to give its slices up", PATIENCE, || Ok(owned(1)? == 0 && owned(2)? == 1024))?;
+    lab.host(1).netns().sysctl(&[("net.ipv4.ip_forward", "1")])?;
+    lab.wait_until("the host to be back", PATIENCE, || Ok(owned(1)? > 0))?;
+    lab.wait_settled()?;
+
+    // A power cut breaks the connections through that host, and no others; its clients go on by the other one.
+    let mut downloads = Downloads::begin(&lab, &outside, PORT + 1)?;
+    let by_host = downloads.by_host();
+    lab.host(2).power_off()?;
+    // Without a pause: who comes now waits until the other host has taken over.
+    let began = Instant::now();
+    downloads.come(&lab)?;
+    eprintln!("200 connections, one after the other from the power cut on, took {:?}", began.elapsed());
+    let broken = downloads.go_on()?;
+    ensure!(broken == BTreeMap::from([(second, by_host[&second])]), "{broken:?} of {by_host:?}");
+    Ok(())
+}

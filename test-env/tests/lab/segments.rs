@@ -1,0 +1,285 @@
+//! Two segments on the same hosts, each with a cluster of its own: the unnamed agent on eth0, the instance `dmz` on eth1.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+use onemac_test_env::{
+    Host, Lab, Netns, Plan, Process, Server, Snapshot, addr, ask_udp, client_v4, client_v6, connect_from,
+    fetch_tcp,
+};
+use serde_json::Value;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+const ANSWER: Duration = Duration::from_secs(3);
+const PORT: u16 = 7000;
+const DMZ_VIPS: [&str; 2] = ["198.51.100.53", "2001:db8:0:2::53"];
+const DMZ: &str = r#"cluster: dmz
+secret_file: secret.key
+vips: [198.51.100.53, "2001:db8:0:2::53"]
+timing: { lease: 3s }
+hosts:
+  - { name: h1, gossip: "198.51.100.11:7946", interface: eth1 }
+  - { name: h2, gossip: "198.51.100.12:7946", interface: eth1 }
+services: [{ name: app, ports: [7000], protocols: [tcp, udp], track: sessions }]
+"#;
+
+struct Segments {
+    _servers: Vec<Server>,
+    /// Machine of the second segment's clients.
+    clients: Netns,
+    lab: Lab,
+}
+
+impl Segments {
+    fn build() -> Result<Self> {
+        let lab = Lab::build(&Plan::hosts(2).lease("3s"))?;
+        let clients = Netns::create(&format!("{}dmz", lab.prefix()))?;
+        lab.switch().netns().ip("link add dmz up type bridge")?;
+        let plug = |netns: &Netns, port: &str, numbers: std::ops::Range<u8>| {
+            let cable =
+                format!("link add {port} up master dmz type veth peer name eth1 netns {}", netns.name());
+            lab.switch().netns().ip(&cable)?;
+            netns.sysctl(&[("net.ipv6.conf.eth1.accept_dad", "0")])?;
+            let add = |n| {
+                format!("addr add 198.51.100.{n}/24 dev eth1\naddr add 2001:db8:0:2::{n}/64 dev eth1 nodad\n")
+            };
+            netns.ip(&format!("link set eth1 up\n{}", numbers.map(add).collect::<String>()))
+        };
+        plug(&clients, "dmz-clients", 100..112)?;
+        let mut servers = Vec::new();
+        for (n, host) in (11..).zip(lab.hosts()) {
+            plug(host.netns(), &format!("dmz-{n}"), n..n + 1)?;
+            fs::write(host.dir().join("dmz.yaml"), DMZ)?;
+            let vips = [DMZ_VIPS[0].parse()?, DMZ_VIPS[1].parse()?];
+            servers
+                .extend([host.start_server(PORT)?, Server::start(host.netns(), &host.name(), &vips, PORT)?]);
+        }
+        Ok(Segments { _servers: servers, clients, lab })
+    }
+
+    /// Waits until all clients of the second segment are served, by exactly these hosts.
+    fn dmz_is_served_by(&self, hosts: &[&str]) -> Result<()> {
+        let clients = (100..112).flat_map(|n| [format!("198.51.100.{n}"), format!("2001:db8:0:2::{n}")]);
+        let clients = clients.map(|client| client.parse()).collect::<Result<Vec<IpAddr>, _>>()?;
+        let vips = [DMZ_VIPS[0].parse()?, DMZ_VIPS[1].parse()?];
+        let all = || served(&self.clients, &clients, vips, hosts).map(|()| true);
+        self.lab.wait_until(&format!("dmz is served by {hosts:?}"), PATIENCE, all).map(drop)
+    }
+
+    /// Both hosts serve the first segment, at the first attempt, and their agents have had nothing to repair or to warn of.
+    fn first_is_untouched(&self, when: &str) -> Result<()> {
+        let (clients, vips) =
+            ([client_v4(12), client_v6(12)].concat(), [addr::VIP4.into(), addr::VIP6.into()]);
+        served(self.lab.clients(), &clients, vips, &["h1", "h2"]).context(when.to_owned())?;
+        for host in self.lab.hosts() {
+            ensure_quiet(&host.status()?, &host.onemac(&["events", "--json"])?.stdout)
+                .context(when.to_owned())?;
+            ensure_own_programs_ask(host, addr::VIP4.into()).context(when.to_owned())?;
+        }
+        Ok(())
+    }
+}
+
+fn served(netns: &Netns, clients: &[IpAddr], vips: [IpAddr; 2], hosts: &[&str]) -> Result<()> {
+    let mut seen = BTreeSet::new();
+    for client in clients {
+        let to = SocketAddr::new(vips[usize::from(client.is_ipv6())], PORT);
+        seen.insert(ask_udp(netns, *client, to, 10, ANSWER)?.0);
+        seen.insert(fetch_tcp(netns, *client, to, 10_000, ANSWER)?);
+    }
+    ensure!(seen.iter().eq(hosts), "served by {seen:?}");
+    Ok(())
+}
+
+fn ensure_quiet(status: &Value, events: &str) -> Result<()> {
+    ensure!(status["warnings"].as_array().is_some_and(Vec::is_empty), "{:#}", status["warnings"]);
+    ensure!(!events.contains("repaired"), "{events}");
+    Ok(())
+}
+
+/// The host's own programs are answered, and the routing rules lead them out.
+fn ensure_own_programs_ask(host: &Host, vip: IpAddr) -> Result<()> {
+    let route = host.netns().ip(&format!("route get {vip}"))?;
+    ensure!(route.contains("table 7947"), "{route}");
+    fetch_tcp(host.netns(), [0; 4].into(), (vip, PORT).into(), 10, ANSWER).map(drop)
+}
+
+/// Runs a command for an instance; returns its exit code and all that it printed.
+fn onemac(host: &Host, instance: &str, arguments: &str) -> Result<(Option<i32>, String)> {
+    let mut command = host.netns().command("timeout");
+    command.args(["-k", "1", "30"]).arg(host.program()?).args(arguments.split(' ')).current_dir(host.dir());
+    let output = command.arg("--run-dir").arg(host.dir().join(format!("onemac@{instance}"))).output()?;
+    Ok((output.status.code(), String::from_utf8([output.stdout, output.stderr].concat())?))
+}
+
+fn dmz(host: &Host, arguments: &str) -> Result<String> {
+    let (code, said) = onemac(host, "dmz", arguments)?;
+    ensure!(code == Some(0), "{arguments} on {}: {code:?}: {said}", host.name());
+    Ok(said)
+}
+
+fn start_dmz(host: &Host) -> Result<Process> {
+    let mut command = host.netns().command(&host.program()?.display().to_string());
+    command
+        .args(["run", "--instance", "dmz", "--host", &host.name(), "--config"])
+        .arg(host.dir().join("dmz.yaml"));
+    command.arg("--run-dir").arg(host.dir().join("onemac@dmz"));
+    Process::start(command, "onemac run --instance dmz", &host.dir().join("dmz.log"), false)
+}
+
+fn stop(mut agent: Process) -> Result<()> {
+    agent.signal(Signal::SIGTERM)?;
+    ensure!(agent.wait_exit(PATIENCE)?.success(), "{}", agent.log_tail(20));
+    Ok(())
+}
+
+/// Fails unless the host has nothing left of any agent, and all else as before.
+fn ensure_restored(host: &Host, before: &Snapshot) -> Result<()> {
+    let left = host.netns().ip("link show")? + &host.netns().run("nft", &["list", "tables"])?;
+    ensure!(!left.contains("onemac"), "{left}");
+    before.ensure_same(&Snapshot::take(host.netns())?, &format!("after all agents of {}", host.name()))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn what_happens_to_one_segment_leaves_the_other_alone() -> Result<()> {
+    let segments = Segments::build()?;
+    let lab = &segments.lab;
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    let before = [Snapshot::take(h1.netns())?, Snapshot::take(h2.netns())?];
+    // The instance comes first, so it is the one that changes the machine's settings.
+    let (mut dmz1, dmz2) = (start_dmz(h1)?, start_dmz(h2)?);
+    segments.dmz_is_served_by(&["h1", "h2"])?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    segments.first_is_untouched("at the start")?;
+    dmz(h1, "doctor")?;
+    ensure!(h1.onemac(&["doctor"])?.code == 0, "{:?}", h1.onemac(&["doctor"])?);
+    let counted = r#"onemac_packets_total{cluster="dmz",service="app",outcome="accepted"}"#;
+    ensure!(dmz(h1, "metrics")?.contains(counted), "the counters are those of the instance's tables");
+
+    // A connection and a session stay through a drain, though the other agent's rules know no sessions.
+    let to: SocketAddr = (DMZ_VIPS[0].parse::<IpAddr>()?, PORT).into();
+    let client: IpAddr = "198.51.100.100".parse()?;
+    let (stream, session) =
+        segments.clients.within(|| Ok((connect_from(client, to, ANSWER)?, UdpSocket::bind((client, 0))?)))?;
+    session.set_read_timeout(Some(ANSWER))?;
+    let ask = || -> Result<[u8; 2]> {
+        let mut name = [0; 2];
+        session.send_to(b"?", to).and_then(|_| session.recv(&mut name)).context("the session")?;
+        Ok(name)
+    };
+    let (mut stream, mut name, began) = (BufReader::new(stream), String::new(), ask()?);
+    stream.read_line(&mut name)?;
+    let (drained, other) = if name.trim() == "h1" { (h1, h2) } else { (h2, h1) };
+    dmz(drained, "drain")?;
+    segments.dmz_is_served_by(&[&other.name()])?;
+    writeln!(stream.get_mut(), "1000")?;
+    stream.read_exact(&mut [0; 1000])?;
+    ensure!(ask()? == began, "the session has moved");
+    drop(stream);
+    let own = fetch_tcp(drained.netns(), [0; 4].into(), to, 10, ANSWER)?;
+    ensure!(own == other.name(), "the drained host's own programs are answered by {own}");
+    segments.first_is_untouched("after a drain")?;
+    dmz(drained, "resume")?;
+    segments.dmz_is_served_by(&["h1", "h2"])?;
+
+    dmz(h1, "restart")?;
+    segments.dmz_is_served_by(&["h1", "h2"])?;
+    segments.first_is_untouched("after a restart")?;
+
+    dmz1.kill();
+    segments.dmz_is_served_by(&["h2"])?;
+    let said = dmz(h1, "clean")?;
+    ensure!(
+        said.trim() == "removed the device onemac0-dmz with its addresses, the nftables table onemac-dmz",
+        "{said}"
+    );
+    segments.first_is_untouched("after a kill and a clean")?;
+    let dmz1 = start_dmz(h1)?;
+    segments.dmz_is_served_by(&["h1", "h2"])?;
+    segments.first_is_untouched("after a new start")?;
+
+    // The other way round.
+    h1.kill_agent();
+    ensure!(h1.onemac(&["clean"])?.code == 0);
+    ensure!(h2.stop_agent()?.success());
+    segments.dmz_is_served_by(&["h1", "h2"])?;
+    for host in lab.hosts() {
+        ensure_quiet(&serde_json::from_str(&dmz(host, "status --json")?)?, &dmz(host, "events --json")?)?;
+        ensure_own_programs_ask(host, to.ip())?;
+    }
+
+    // The last agent of a host restores what all have changed: by a clean, and by its own end.
+    drop(dmz1);
+    dmz(h1, "clean")?;
+    ensure_restored(h1, &before[0])?;
+    stop(dmz2)?;
+    lab.wait_until("h2 is restored", PATIENCE, || ensure_restored(h2, &before[1]).map(|()| true)).map(drop)
+}
+
+/// As at a boot and at a shutdown.
+#[test]
+#[ignore = "needs root"]
+fn agents_that_start_and_end_at_the_same_moment_restore_everything() -> Result<()> {
+    let segments = Segments::build()?;
+    let (lab, host) = (&segments.lab, segments.lab.host(1));
+    let before = Snapshot::take(host.netns())?;
+    // An agent that leaves would wait for the sessions to end.
+    fs::write(host.dir().join("dmz.yaml"), DMZ.replace(", track: sessions", ""))?;
+    fs::copy(host.dir().join("dmz.yaml"), lab.host(2).dir().join("dmz.yaml"))?;
+    lab.host(2).start_agent()?;
+    let _dmz2 = start_dmz(lab.host(2))?;
+    for _ in 0..3 {
+        host.start_agent()?;
+        let agent = start_dmz(host)?;
+        lab.wait_settled()?;
+        segments.dmz_is_served_by(&["h1", "h2"])?;
+        let rules = host.netns().ip("rule show")?;
+        ensure!(rules.lines().count() == 5 && rules.contains("lookup local"), "{rules}");
+        host.signal_agent(Signal::SIGTERM)?;
+        stop(agent)?;
+        ensure!(host.wait_agent_exit(PATIENCE)?.success(), "{}", host.agent_log(20));
+        ensure_restored(host, &before)?;
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn agents_that_would_collide_are_refused() -> Result<()> {
+    let segments = Segments::build()?;
+    let (lab, host) = (&segments.lab, segments.lab.host(1));
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    let refused = |instance: &str, (from, to): (&str, &str), words: &str| {
+        fs::write(host.dir().join("other.yaml"), DMZ.replacen(from, to, 1))?;
+        let (code, said) = onemac(host, instance, "run --host h1 --config other.yaml")?;
+        ensure!(matches!(code, Some(1 | 2)) && said.contains(words), "{to}: {code:?}: {said}");
+        Ok(())
+    };
+    refused(
+        "b",
+        ("eth1", "eth0"),
+        "eth0 has an agent already: put the addresses of one device into one definition",
+    )?;
+    let (code, said) = onemac(host, "b", "doctor other.yaml --host h1")?;
+    ensure!(code == Some(1) && said.contains("eth0 has an agent already"), "{said}");
+    refused("b", ("198.51.100.53", "192.0.2.53"), "already in another definition")?;
+    refused("b", ("198.51.100.11", "192.0.2.11"), "Give `gossip` another port")?;
+    let ipvs = "backends: { method: direct, engine: ipvs, servers: [{ address: 198.51.100.21 }] }";
+    refused("b", ("track: sessions", ipvs), "write `engine: nft`")?;
+    refused("too-long", ("", ""), "1 to 7")?;
+    let said = host.onemac(&["clean", "--instance", "dmz"])?;
+    ensure!(said.code == 2 && said.stderr.contains("must be called onemac@dmz"), "{said:?}");
+    let _dmz = start_dmz(host)?;
+    lab.wait_until("the instance answers", PATIENCE, || dmz(host, "status").map(|_| true))?;
+    refused("dmz", ("", ""), "--instance NAME")?;
+    refused("b", (":7946", ":7950"), "`onemac clean --instance dmz`")?;
+    segments.first_is_untouched("after all refusals")
+}

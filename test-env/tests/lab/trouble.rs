@@ -1,0 +1,205 @@
+//! A bad wire of one host, or between two switches, must cost only the clients of the hosts behind it.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use onemac_test_env::dns::Prober;
+use onemac_test_env::machine::undisturbed;
+use onemac_test_env::{Delay, Lab, Plan, SlowCable, Way, What, owned_slices, warns_of};
+
+const EVERY: Duration = Duration::from_millis(100);
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Time in which every agent has found the machines that answer it: the third survey ends 7.2 s after the start.
+const SURVEYED: Duration = Duration::from_secs(8);
+
+fn wait_all_owned_by(lab: &Lab, hosts: &[usize]) -> Result<()> {
+    let all = u64::from(lab.definition().slices);
+    lab.wait_until("the others have its share", PATIENCE, || {
+        let owned = |host: &usize| owned_slices(&lab.host(*host).status()?);
+        let (inside, outside) = (1..=lab.hosts().len()).partition::<Vec<_>, _>(|host| hosts.contains(host));
+        let sum = |hosts: Vec<usize>| hosts.iter().map(owned).sum::<Result<u64>>();
+        let (inside, outside) = (sum(inside)?, sum(outside)?);
+        ensure!(inside == all && outside == 0, "{inside} of {all} are owned, and {outside} elsewhere");
+        Ok(true)
+    })?;
+    Ok(())
+}
+
+/// Drops frames on the switch by these nft rules. The hosts in `spared` must take over all clients and keep their incarnations.
+fn costs_others_nothing(hosts: u8, rules: impl Fn(&Lab) -> String, spared: &[usize]) -> Result<()> {
+    // A long lease, since the test machine may pause for a second or two.
+    let lab = Lab::build(&Plan::hosts(hosts).lease("3s"))?;
+    // Hosts that are neighbours before their agents start must not pass for machines outside the cluster.
+    for host in lab.hosts() {
+        let others = lab.hosts().iter().filter(|other| other.name() != host.name());
+        let known = others
+            .map(|other| format!("neigh replace {} lladdr {} dev eth0 nud stale\n", other.v4(), other.mac()));
+        host.netns().ip(&known.collect::<String>())?;
+    }
+    lab.start_nameservers()?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    sleep(SURVEYED);
+    let watch = Prober::new(lab.clients(), 100, 100).watch(EVERY)?;
+    let incarnations = || spared.iter().map(|host| lab.host(*host).incarnation()).collect::<Result<Vec<_>>>();
+    let before = incarnations()?;
+    let rules = format!(
+        "table bridge poor {{ chain forward {{ type filter hook forward priority 0; {}; }}; }}",
+        rules(&lab)
+    );
+    lab.switch().netns().run("nft", &[&rules])?;
+    wait_all_owned_by(&lab, spared)?;
+    // Several leases, in which a host that believes itself sound would come back.
+    sleep(Duration::from_secs(8));
+    wait_all_owned_by(&lab, spared)?;
+    Prober::new(lab.clients(), 100, 100).udp()?.ensure_once("while the wire is bad")?;
+    ensure!(incarnations()? == before, "it cost others their leases:\n{}", lab.host(spared[0]).agent_log(30));
+    lab.switch().netns().run("nft", &["delete table bridge poor"])?;
+    lab.wait_settled()?;
+    sleep(EVERY * 5);
+    watch.stop()?.ensure_never_twice("through the trouble")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_host_that_receives_three_of_a_hundred_frames_stays_aside() -> Result<()> {
+    let rules = |lab: &Lab| format!("oifname {} numgen random mod 100 >= 3 drop", lab.host(2).port());
+    costs_others_nothing(4, rules, &[1, 3, 4])
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_host_that_receives_arp_alone_stays_aside() -> Result<()> {
+    let rules = |lab: &Lab| format!("oifname {} ether type != arp drop", lab.host(2).port());
+    costs_others_nothing(4, rules, &[1, 3, 4])
+}
+
+#[test]
+#[ignore = "needs root"]
+fn of_two_hosts_the_deaf_one_gives_way() -> Result<()> {
+    let rules = |lab: &Lab| format!("oifname {} drop", lab.host(2).port());
+    costs_others_nothing(2, rules, &[1])
+}
+
+/// No frame passes from the router's half to the other one, whose hosts hear only each other.
+#[test]
+#[ignore = "needs root"]
+fn of_two_halves_the_one_that_the_router_reaches_serves() -> Result<()> {
+    let rules = |lab: &Lab| {
+        let [a, b, c, d] = [1, 2, 3, 4].map(|host| lab.host(host).port());
+        format!("iifname {{ router, lan, {a}, {b} }} oifname {{ {c}, {d} }} drop")
+    };
+    costs_others_nothing(4, rules, &[1, 2])
+}
+
+/// The same with the first host on the far side.
+#[test]
+#[ignore = "needs root"]
+fn the_half_with_the_first_host_gives_way_as_well() -> Result<()> {
+    let rules = |_: &Lab| "iifname { router, lan, h3, h4 } oifname { h1, h2 } drop".into();
+    costs_others_nothing(4, rules, &[3, 4])
+}
+
+/// Lets h2 of four hosts have a trouble, in which it may serve or stay aside. The others keep their leases and their clients, and no
+/// client gets two answers. The times of the troubles are those that matter at the default lease, times 3 s / 800 ms.
+fn others_go_on(
+    lab: &Lab,
+    trouble: impl FnOnce() -> Result<()>,
+    repair: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    lab.wait_settled()?;
+    sleep(SURVEYED);
+    let all = Prober::new(lab.clients(), 30, 30);
+    let (first, incarnations) = (all.udp()?, || [1, 3, 4].map(|host| lab.host(host).incarnation().ok()));
+    let innocent =
+        all.clients().iter().filter(|client| first.server_of(**client).is_some_and(|host| host != "h2"));
+    let innocent = Prober::at(lab.clients(), innocent.copied().collect());
+    ensure!(innocent.clients().len() > 20, "{:?}", first.shares());
+    let (before, watch) = (incarnations(), all.watch(EVERY * 2)?);
+    trouble()?;
+    lab.wait_until("the others' clients are answered", PATIENCE, || {
+        innocent.udp()?.ensure_once("").map(|()| true)
+    })?;
+    ensure!(incarnations() == before, "it cost others their leases:\n{}", lab.host(1).agent_log(30));
+    repair()?;
+    lab.settles_within(PATIENCE * 2)?;
+    watch.stop()?.ensure_never_twice("through the trouble")
+}
+
+/// Delays the frames of h2 for several leases; every other host must then warn with these words.
+fn slow(into: Delay, out: Delay, words: &[&str]) -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(4).lease("3s"))?;
+    let cable = SlowCable::insert(lab.switch().netns(), &lab.host(2).port())?;
+    let trouble = || {
+        cable.set(into, out);
+        sleep(Duration::from_secs(10));
+        let warns = |host| {
+            lab.host(host).status().is_ok_and(|status| words.iter().all(|word| warns_of(&status, word)))
+        };
+        lab.wait_until("the others name it", PATIENCE, || Ok([1, 3, 4].into_iter().all(warns))).map(drop)
+    };
+    let repair = || {
+        cable.set(Delay::default(), Delay::default());
+        Ok(())
+    };
+    others_go_on(&lab, trouble, repair)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_host_that_is_late_in_each_direction_is_named() -> Result<()> {
+    let late = Delay { late: Duration::from_millis(1125), ..Delay::default() };
+    undisturbed(|| slow(late, late, &["h2 answers", "ms late"]))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_host_that_gets_its_frames_in_bursts_costs_the_others_nothing() -> Result<()> {
+    let bursts = Delay { burst: Duration::from_millis(3750), ..Delay::default() };
+    undisturbed(|| slow(bursts, Delay::default(), &["h2"]))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_host_whose_frames_overtake_each_other_costs_the_others_nothing() -> Result<()> {
+    let jitter = Delay { jitter: Duration::from_millis(1500), ..Delay::default() };
+    undisturbed(|| slow(jitter, jitter, &[]))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_host_that_is_deaf_again_and_again_costs_the_others_nothing() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(4).lease("3s"))?;
+    let trouble = || {
+        for ms in [1700, 2400, 3200, 2800] {
+            lab.switch().lose(&lab.host(2).port(), Way::To, What::Frames, 100)?;
+            sleep(Duration::from_millis(ms));
+            lab.switch().lose_nothing()?;
+            sleep(Duration::from_secs(1));
+        }
+        Ok(())
+    };
+    others_go_on(&lab, trouble, || Ok(()))
+}
+
+/// The reports of a drain are large.
+#[test]
+#[ignore = "needs root"]
+fn a_port_with_a_small_mtu_holds_no_drain_up() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(4).lease("3s"))?;
+    let nft = |rules: &str| lab.switch().netns().run("nft", &[rules]).map(drop);
+    let trouble = || {
+        nft(
+            "table bridge poor { chain forward { type filter hook forward priority 0; oifname h2 meta length > 600 drop; }; }",
+        )?;
+        ensure!(lab.host(3).onemac(&["drain"])?.code == 0);
+        wait_all_owned_by(&lab, &[1, 2, 4])?;
+        let warns = |host| lab.host(host).status().is_ok_and(|status| warns_of(&status, "h2"));
+        lab.wait_until("the others name it", PATIENCE, || Ok([1, 3, 4].into_iter().all(warns))).map(drop)
+    };
+    others_go_on(&lab, trouble, || {
+        ensure!(lab.host(3).onemac(&["resume"])?.code == 0);
+        nft("delete table bridge poor")
+    })
+}

@@ -1,0 +1,79 @@
+//! With `xdp` most packets of other hosts' clients are dropped before the rules, and no client notices.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use onemac_test_env::dns::Prober;
+use onemac_test_env::{Host, Lab, Plan};
+
+/// Returns the id of the XDP program on the service device, by `ip`.
+fn program(host: &Host) -> Result<Option<u64>> {
+    let links: serde_json::Value =
+        serde_json::from_str(&host.netns().run("ip", &["-j", "link", "show", "eth0"])?)?;
+    Ok(links[0]["xdp"]["prog"]["id"].as_u64())
+}
+
+fn dropped(host: &Host) -> Result<u64> {
+    host.status()?["xdp_dropped"].as_u64().context("no count of dropped packets")
+}
+
+fn serves_by(mode: &str) -> Result<()> {
+    let mut plan = Plan::hosts(3);
+    plan.definition.more = format!("xdp: {mode}\n");
+    let lab = Lab::start(&plan)?;
+    for host in lab.hosts() {
+        let status = host.status()?;
+        ensure!(
+            status["xdp"] == mode,
+            "{}: {} instead of {mode}; {}",
+            host.name(),
+            status["xdp"],
+            status["warnings"]
+        );
+    }
+    let prober = Prober::new(lab.clients(), 100, 100);
+    prober.udp()?.ensure_once("UDP")?;
+    prober.tcp()?.ensure_once("TCP")?;
+    for host in lab.hosts() {
+        // Of 400 clients' packets two in three belong to other hosts.
+        ensure!(dropped(host)? > 200, "{} has dropped only {}", host.name(), dropped(host)?);
+    }
+
+    // The program lets packets of a new slice in.
+    let h1 = lab.host(1);
+    let done = lab.host(2).onemac(&["drain"])?;
+    ensure!(done.code == 0, "{done:?}");
+    lab.wait_settled()?;
+    prober.udp()?.ensure_once("UDP without h2")?;
+
+    // The program outlives its agent, and the next one replaces it.
+    let first = program(h1)?;
+    h1.kill_agent();
+    ensure!(first.is_some() && program(h1)? == first, "{first:?} went with its agent");
+    h1.start_agent()?;
+    lab.wait_until("the next agent's program is there", Duration::from_secs(30), || {
+        Ok(program(h1)?.is_some_and(|now| Some(now) != first))
+    })?;
+    lab.wait_settled()?;
+    prober.udp()?.ensure_once("UDP after a restart")?;
+
+    ensure!(h1.stop_agent()?.success(), "{}", h1.agent_log(20));
+    ensure!(program(h1)?.is_none(), "the program stayed");
+    let h3 = lab.host(3);
+    h3.kill_agent();
+    let clean = h3.onemac(&["clean"])?;
+    ensure!(clean.code == 0 && program(h3)?.is_none(), "{clean:?}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn hosts_serve_with_a_program_in_the_driver() -> Result<()> {
+    serves_by("native")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn hosts_serve_with_a_program_in_the_generic_hook() -> Result<()> {
+    serves_by("generic")
+}
