@@ -1,4 +1,5 @@
-# Sourced by the scripts beside it: what they need of Debian, installed where it is missing.
+# shellcheck shell=bash
+# Shared by the scripts in test-env: option handling, and the Debian packages that they install if they are missing.
 
 # `su` leaves these out, and dpkg needs them.
 PATH=$PATH:/usr/sbin:/sbin
@@ -9,13 +10,13 @@ PATH=$PATH:/usr/sbin:/sbin
 options() {
     local script=test-env/${0##*/} head argument
     [ -f "$script" ] || script=test-env/bench/${0##*/}
-    head=$(sed -n '2,/^set /s/^# //p' "$script")
+    head=$(sed -En '2,/^set /s/^#( |$)//p' "$script")
     for argument; do
         case $argument in
         --help | -h) printf '%s\n' "$head" && exit ;;
         -*)
             grep -qwF -e "${argument%%=*}" <<<"$head" && continue
-            echo "$script: there is no option $argument; see $script --help" >&2
+            echo "$script: unknown option $argument; see $script --help" >&2
             exit 2
             ;;
         esac
@@ -38,7 +39,7 @@ need_packages() {
         dpkg-query --show --showformat='${db:Status-Abbrev}' "$package" 2>/dev/null | grep -q '^ii' || missing+=("$package")
     done
     [ ${#missing[@]} -eq 0 ] && return
-    echo "installing: ${missing[*]}" >&2
+    echo "Installing Debian packages: ${missing[*]}" >&2
     # Daemons among them are for the lab's namespaces; on this machine itself they are not to start.
     local policy=/usr/sbin/policy-rc.d made_policy=
     # One of ours may be left of a run that was killed.
@@ -66,7 +67,7 @@ need_packages() {
         done
     fi
     if [ $status -ne 0 ]; then
-        echo "could not install: ${missing[*]}" >&2
+        echo "Could not install these Debian packages: ${missing[*]}" >&2
         exit 1
     fi
 }
@@ -78,7 +79,7 @@ apt_install() {
 
 need_root() {
     if [ "$(id -u)" -ne 0 ]; then
-        echo "$0: run it as root: it makes network namespaces. Nothing was done." >&2
+        echo "$0: must be run as root, because it creates network namespaces. Nothing was changed." >&2
         exit 2
     fi
 }
@@ -91,7 +92,7 @@ need_cargo() {
         export PATH="$home/.cargo/bin:$PATH" RUSTUP_HOME="${RUSTUP_HOME:-$home/.rustup}"
     fi
     if ! command -v cargo >/dev/null; then
-        echo "$0: no cargo: install Rust (https://rustup.rs)" >&2
+        echo "$0: cargo was not found. Install Rust first (https://rustup.rs)." >&2
         exit 2
     fi
 }
@@ -100,7 +101,7 @@ need_cargo() {
 need_lints() {
     if cargo fmt --version >/dev/null 2>&1 && cargo clippy --version >/dev/null 2>&1; then return; fi
     if ! rustup component add rustfmt clippy >&2; then
-        echo "$0: no rustfmt or no clippy: rustup component add rustfmt clippy" >&2
+        echo "$0: rustfmt or clippy is missing. Install them with: rustup component add rustfmt clippy" >&2
         exit 2
     fi
 }
@@ -133,7 +134,8 @@ bare_debian() {
 # Prints a PATH with the programs of these packages, of what every Debian has (essential and required packages), cargo
 # and rustc, and nothing else: a program of a package that nobody declared is not found, on whatever machine.
 declared_path() {
-    local cache=${CARGO_TARGET_DIR:-target}/declared packages programs path link new
+    # Not under target/: some tests run programs as other users, who cannot enter a home directory of mode 0700.
+    local cache=/run/test-env-onemac packages programs path link new
     mapfile -t packages < <(
         dpkg-query --show --showformat='${Essential} ${Priority} ${Package}\n' | sed -n 's/^yes .* //p; s/^no required //p'
         printf '%s\n' "$@"
@@ -146,8 +148,7 @@ declared_path() {
         done
     )
     programs=$(awk 'NF == 1 { ours[$1]; print } $2 == "->" && ($3 in ours) { print $1 }' <<<"$programs")
-    mkdir -p "$cache"
-    cache=$(cd "$cache" && pwd)
+    install -d -m 755 "$cache" || return
     path=$cache/$(sha256sum <<<"$programs $(command -v cargo rustc)" | cut -c 1-16)
     if [ ! -d "$path" ]; then
         new=$(mktemp -d "$cache/new.XXXXXX")
@@ -161,8 +162,8 @@ declared_path() {
 }
 
 BUILD_PACKAGES=(build-essential pkg-config libnftnl-dev libmnl-dev)
-# coreutils: stdbuf, timeout; util-linux: setpriv, chrt; iproute2: ip, bridge, ss.
-LAB_PACKAGES=(coreutils util-linux iproute2 nftables knot knot-dnsutils)
+# coreutils: stdbuf, timeout; util-linux: setpriv, chrt; mount: mount, umount; iproute2: ip, bridge, ss.
+LAB_PACKAGES=(coreutils util-linux mount iproute2 nftables knot knot-dnsutils)
 # Besides, for tests and bench.
 # systemd: systemd-analyze; procps: sysctl, which ufw runs; dbus-daemon: the bus of a firewalld; bind9-utils:
 # dnssec-signzone; clang: builds the XDP program; prometheus: promtool; openvswitch-common: ovsdb-server, ovs-ofctl;
