@@ -238,7 +238,7 @@ impl Reader<'_> {
             is_plain.then(|| text.to_owned())
         });
         // keepalived does not verify certificates.
-        let tls = TlsOptions { name: host.clone(), ca: None, verify: false };
+        let tls = TlsOptions { name: host.clone(), verify: false, ..TlsOptions::default() };
         let tls = (check.keyword() == "SSL_GET").then_some(tls);
         let digest = url.get("digest").and_then(|statement| {
             let text = statement.value().unwrap_or_default().to_ascii_lowercase();
