@@ -388,8 +388,8 @@ mod tests {
     /// Programs that read the JSON compare strings, so the documentation must list exactly these.
     #[test]
     fn the_documentation_lists_every_kind() {
-        let page = include_str!("../../docs/events.md");
-        let (_, table) = page.split_once("\n| kind | what has happened |\n|---|---|\n").unwrap();
+        let page = include_str!("../../docs/reference/events.md");
+        let (_, table) = page.split_once("\n| Kind | Meaning |\n|---|---|\n").unwrap();
         let rows = table.lines().map_while(|line| line.strip_prefix("| `")?.split_once("` | "));
         let listed: Vec<&str> = rows.map(|(kind, _)| kind).collect();
         let kinds: Vec<String> = Kind::value_variants().iter().map(|kind| kind.name()).collect();

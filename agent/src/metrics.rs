@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn the_documentation_lists_every_metric() {
-        let page = include_str!("../../docs/metrics.md");
+        let page = include_str!("../../docs/reference/metrics.md");
         for Metric { name, help, .. } in METRICS {
             let row = |line: &&str| {
                 line.starts_with(&format!("| `{name}` |")) && line.ends_with(&format!("| {help} |"))

@@ -341,7 +341,7 @@ mod tests {
                     { method: direct, engine: ipvs, servers: [{ address: 192.0.2.21 }] } }]\n";
         let parse = |text: &str| onemac_definition::parse("a.yaml", text).unwrap_or_else(|e| panic!("{e}"));
         let before = parse(text);
-        let page = include_str!("../../docs/configuration.md");
+        let page = include_str!("../../docs/reference/configuration.md");
         let mut section = "";
         let mut found = 0;
         for line in page.lines() {

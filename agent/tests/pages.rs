@@ -15,7 +15,7 @@ fn root() -> PathBuf {
 /// The pages by their paths below the root, with their text.
 fn pages() -> Vec<(PathBuf, String)> {
     let mut pages = vec![PathBuf::from("README.md"), PathBuf::from("CHANGELOG.md")];
-    for folder in ["docs", "docs/tasks"] {
+    for folder in ["docs", "docs/getting-started", "docs/how-to", "docs/reference", "docs/internals"] {
         let entries = fs::read_dir(root().join(folder)).unwrap();
         let names = entries.map(|entry| Path::new(folder).join(entry.unwrap().file_name()));
         pages.extend(names.filter(|path| path.extension().is_some_and(|extension| extension == "md")));
@@ -149,13 +149,13 @@ fn every_command_of_the_pages_can_be_typed() {
 #[test]
 fn every_key_of_the_status_is_explained() {
     let source = fs::read_to_string(root().join("agent/src/messages.rs")).unwrap();
-    let page = fs::read_to_string(root().join("docs/status.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/reference/status.md")).unwrap();
     let (_, shown) = source.split_once("\npub struct Status {").unwrap();
     let (shown, _) = shown.split_once("\npub struct BackendRequest {").unwrap();
     let mut found = 0;
     for line in shown.lines().filter_map(|line| line.strip_prefix("    pub ")) {
         let Some((key, _)) = line.split_once(": ").filter(|(key, _)| !key.contains(' ')) else { continue };
-        assert!(page.contains(&format!("`{key}`")), "docs/status.md does not explain {key}");
+        assert!(page.contains(&format!("`{key}`")), "docs/reference/status.md does not explain {key}");
         found += 1;
     }
     assert!(found > 80, "{found}");
@@ -164,7 +164,7 @@ fn every_key_of_the_status_is_explained() {
 /// Files that the agent keeps in its run directory, and variables that it reads.
 #[test]
 fn files_and_variables_are_listed() {
-    let page = fs::read_to_string(root().join("docs/files.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/reference/files.md")).unwrap();
     let mut folders = vec![root().join("agent/src")];
     let mut found = BTreeSet::new();
     while let Some(folder) = folders.pop() {
@@ -190,6 +190,6 @@ fn files_and_variables_are_listed() {
     }
     assert!(found.len() > 10, "{found:?}");
     for name in found {
-        assert!(page.contains(&format!("`{name}`")), "docs/files.md does not list {name}");
+        assert!(page.contains(&format!("`{name}`")), "docs/reference/files.md does not list {name}");
     }
 }

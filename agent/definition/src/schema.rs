@@ -435,7 +435,7 @@ mod tests {
 
     #[test]
     fn the_documentation_has_a_row_for_every_key() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
         let page = std::fs::read_to_string(page).unwrap();
         // Text before the table of each section. Small sections have a row in the table of the enclosing one.
         let tables = [

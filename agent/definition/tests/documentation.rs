@@ -8,7 +8,7 @@ use std::path::Path;
 use onemac_definition::parse;
 
 fn page() -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/configuration.md");
     fs::read_to_string(path).unwrap()
 }
 
@@ -48,19 +48,19 @@ fn the_pages_definitions_are_right() {
     let mut found = 0;
     for page in [
         "README",
-        "docs/configuration",
-        "docs/director",
-        "docs/router",
-        "docs/health",
-        "docs/events",
-        "docs/tasks/director",
+        "docs/reference/configuration",
+        "docs/reference/director",
+        "docs/how-to/default-gateway",
+        "docs/reference/health-checks",
+        "docs/reference/events",
+        "docs/how-to/director-mode",
     ] {
         let text = fs::read_to_string(root.join(page).with_extension("md")).unwrap();
         // In a list, a block is indented.
         let text: String = text
             .lines()
             .map(|line| {
-                line.strip_prefix("   ").filter(|_| page.contains("tasks")).unwrap_or(line).to_owned() + "\n"
+                line.strip_prefix("   ").filter(|_| page.contains("mode")).unwrap_or(line).to_owned() + "\n"
             })
             .collect();
         for block in blocks(&text, "yaml") {

@@ -12,7 +12,7 @@ fn golden(name: &str) -> PathBuf {
 /// docs/sysctls.md explains every setting.
 #[test]
 fn the_documentation_names_every_sysctl() {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/sysctls.md");
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/sysctls.md");
     let page = fs::read_to_string(path).unwrap();
     for (v4, v6) in [(true, true), (true, false)] {
         for setting in onemac_rules::sysctl::wanted("DEVICE", "onemac0", v4, v6, true) {

@@ -1,4 +1,4 @@
-//! Beyond one segment (docs/nameservers.md): two clusters with a router each announce one address by BGP, with Debian's
+//! Beyond one segment (docs/how-to/nameservers.md): two clusters with a router each announce one address by BGP, with Debian's
 //! bird and the page's own configuration. A client behind a third router is served by the nearer cluster while that serves.
 
 use std::fs;
@@ -10,7 +10,7 @@ use onemac_test_env::{Host, Lab, Netns, Plan, Process, addr, binary};
 use onemac_testkit::command;
 
 const PATIENCE: Duration = Duration::from_secs(60);
-const PAGE: &str = include_str!("../../../docs/nameservers.md");
+const PAGE: &str = include_str!("../../../docs/how-to/nameservers.md");
 /// Address that both clusters serve; on neither segment.
 const ANYCAST: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 53);
 /// Client behind the router between the segments.
@@ -20,7 +20,7 @@ const CLIENT: &str = "100.64.0.1";
 fn block(file: &str) -> Result<&'static str> {
     let rest = PAGE.split_once(&format!(" {file}\n")).map(|(_, rest)| rest);
     let block = rest.and_then(|rest| rest.split_once("\n```")).map(|(block, _)| block);
-    block.with_context(|| format!("docs/nameservers.md has no block for {file}"))
+    block.with_context(|| format!("docs/how-to/nameservers.md has no block for {file}"))
 }
 
 fn bird(machine: &Netns, dir: &std::path::Path, configuration: &str) -> Result<Process> {

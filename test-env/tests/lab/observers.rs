@@ -244,7 +244,7 @@ fn the_dashboard_asks_for_metrics_that_exist() -> Result<()> {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     let dashboard: Value =
         serde_json::from_str(&fs::read_to_string(format!("{root}/examples/grafana/onemac.json"))?)?;
-    let page = fs::read_to_string(format!("{root}/docs/metrics.md"))?;
+    let page = fs::read_to_string(format!("{root}/docs/reference/metrics.md"))?;
     let panels = dashboard["panels"].as_array().context("no panels")?;
     let targets = panels.iter().flat_map(|panel| panel["targets"].as_array().into_iter().flatten());
     let queries: Vec<String> =

@@ -14,8 +14,8 @@ use clap_mangen::Man;
 use crate::cli::{Cli, examples};
 use crate::failure::{Failure, Result};
 
-const CONFIGURATION: &str = include_str!("../../../../docs/configuration.md");
-const FILES: &str = include_str!("../../../../docs/files.md");
+const CONFIGURATION: &str = include_str!("../../../../docs/reference/configuration.md");
+const FILES: &str = include_str!("../../../../docs/reference/files.md");
 
 /// The name of the page about the definition, as `onemac man` takes it.
 const DEFINITION: &str = "onemac.yaml";

@@ -1,4 +1,4 @@
-//! The guide for nameservers (docs/nameservers.md), statement by statement: Debian's programs with the page's own configuration,
+//! The guide for nameservers (docs/how-to/nameservers.md), statement by statement: Debian's programs with the page's own configuration,
 //! one program on three hosts at a time, asked through the shared addresses and at the hosts' own.
 
 mod page;
