@@ -1,0 +1,1 @@
+//! Migration from keepalived: imported configs behave as the originals did.

@@ -1,0 +1,1 @@
+//! A pair of hosts behind an ordinary router keeps serving.
