@@ -498,6 +498,15 @@ pub enum Import {
     Keepalived {
         /// The file; `-` is standard input.
         file: PathBuf,
+        /// The keepalived.conf files of the other nodes. Without them, the other nodes' priorities are unknown.
+        #[arg(value_name = "PEER_FILE")]
+        peers: Vec<PathBuf>,
+        /// The VIPs are the clients' default gateway: the hosts forward the clients' traffic.
+        #[arg(long)]
+        router: bool,
+        /// The VIPs are not a default gateway, even if the file looks like a router's.
+        #[arg(long, conflicts_with = "router")]
+        no_router: bool,
         /// Only the addresses on this device: each device has a definition and an agent of its own.
         #[arg(long, value_name = "DEVICE")]
         interface: Option<String>,
