@@ -21,6 +21,7 @@ fn analyze(shipped: &str, arguments: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "needs systemd-analyze"]
 fn systemd_takes_every_line_of_them() {
     for shipped in ["onemac.service", "onemac@.service", "onemac-realserver@.service"] {
         // systemd also reports faults of the machine's other units.
@@ -45,6 +46,7 @@ fn the_template_differs_by_its_instance_alone() {
 
 /// Exposure of the system to a compromised agent: 10 is everything, 3.0 the allowed maximum.
 #[test]
+#[ignore = "needs systemd-analyze"]
 fn its_exposure_is_small() {
     analyze("onemac.service", &["security", "--no-pager", "--offline=true", "--threshold=30"]);
 }

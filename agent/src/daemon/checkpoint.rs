@@ -175,6 +175,7 @@ mod tests {
 
     /// A checkpoint older than the last report is worse than none.
     #[test]
+    #[ignore = "needs root"]
     fn a_checkpoint_that_cannot_be_written_leaves_no_file_or_is_told() {
         // Holds for this thread and its children.
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();

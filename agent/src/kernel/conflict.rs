@@ -129,6 +129,7 @@ mod tests {
 
     /// A reader that comes late finds only what had room in the socket.
     #[test]
+    #[ignore = "needs root"]
     fn clients_do_not_crowd_out_the_answer_of_another_machine() {
         let (other, asker) = (MacAddr([2, 0, 0, 0, 0, 9]), MacAddr([2, 0, 0, 0, 0, 1]));
         let answers_behind_clients = || {

@@ -137,13 +137,14 @@ mod tests {
 
     /// A process without a free descriptor may have lost its rules as well.
     #[test]
+    #[ignore = "needs root"]
     fn devices_go_down_without_a_free_descriptor() {
         // The limit holds for a whole process, and other tests run in this one.
         const ALONE: &str = "ONEMAC_TEST_ALONE";
         if env::var_os(ALONE).is_none() {
             let test = "kernel::gate::tests::devices_go_down_without_a_free_descriptor";
             let mut alone = Command::new(env::current_exe().unwrap());
-            let run = alone.args(["--exact", test]).env(ALONE, "1").output().unwrap();
+            let run = alone.args(["--exact", "--ignored", test]).env(ALONE, "1").output().unwrap();
             let said = String::from_utf8_lossy(&run.stdout);
             assert!(run.status.success() && said.contains("1 passed"), "{said}");
             return;

@@ -49,6 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn changes_show_through_open_files_and_on_a_new_device() {
         let follow = || {
             follow_settings();

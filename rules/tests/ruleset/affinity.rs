@@ -182,11 +182,13 @@ fn frames<'a>(cases: impl IntoIterator<Item = &'a Case>) -> Vec<&'a [u8]> {
 const BOTH: &[&str] = &["192.0.2.53", "2001:db8::53"];
 
 #[test]
+#[ignore = "needs root"]
 fn one_host_takes_each_packet_where_there_is_one_service() {
     AFFINITIES.into_iter().for_each(|rest| one_host_takes_each(None, rest, BOTH));
 }
 
 #[test]
+#[ignore = "needs root"]
 fn one_host_takes_each_packet_of_two_services() {
     for (dns, rest) in [
         (Affinity::Client, Affinity::Client),
@@ -200,6 +202,7 @@ fn one_host_takes_each_packet_of_two_services() {
 
 /// With several addresses the rules look the address up in place of comparing it.
 #[test]
+#[ignore = "needs root"]
 fn one_host_takes_each_packet_of_several_addresses() {
     let vips = &["192.0.2.53", "192.0.2.54", "2001:db8::53", "2001:db8::54"];
     one_host_takes_each(Some(Affinity::ClientPort), Affinity::Client, vips);
@@ -207,6 +210,7 @@ fn one_host_takes_each_packet_of_several_addresses() {
 
 /// Relayed packets go to the new owner of their own slice.
 #[test]
+#[ignore = "needs root"]
 fn what_is_relayed_goes_to_its_own_slices_new_owner() {
     const OTHER: MacAddr = MacAddr([0x52, 0x54, 0, 0x12, 0x34, 0x98]);
     for affinity in AFFINITIES {
@@ -249,6 +253,7 @@ fn what_is_relayed_goes_to_its_own_slices_new_owner() {
 
 /// If another program takes slices out of a service's map, the host is silent for them: `default` does not step in.
 #[test]
+#[ignore = "needs root"]
 fn a_slice_that_a_service_does_not_have_is_nobodys() {
     in_namespace(|| {
         let services = services_with(Some(Affinity::ClientPort), Affinity::Client);

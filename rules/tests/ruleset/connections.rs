@@ -18,6 +18,7 @@ fn known(host: &Host, vips: &'static [IpAddr]) -> Vec<Connection> {
 const VIPS: &[IpAddr] = &[IpAddr::V4(VIP4), IpAddr::V6(VIP6)];
 
 #[test]
+#[ignore = "needs root"]
 fn connections_are_seen_with_state_and_age() {
     let lab = Lab::new(true);
     assert_eq!(known(&lab.a, VIPS), []);
@@ -58,6 +59,7 @@ fn connections_are_seen_with_state_and_age() {
 
 /// Thousands fill many messages.
 #[test]
+#[ignore = "needs root"]
 fn many_connections_are_all_seen() {
     in_namespace(|| {
         let command: String = (0..3000)

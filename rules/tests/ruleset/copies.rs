@@ -6,6 +6,7 @@ use onemac_rules::SliceState;
 /// Of a packet that comes both ways one copy is taken, the first. Two equal packets that come the same way are two
 /// packets.
 #[test]
+#[ignore = "needs root"]
 fn copies_are_taken_once() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Taking, true);
@@ -56,6 +57,7 @@ fn padded(mut frame: Vec<u8>, with: u8) -> Vec<u8> {
 /// Packets of every size and protocol. A network card may have padded the frame of one copy and not of the other: the
 /// padding is no part of the packet.
 #[test]
+#[ignore = "needs root"]
 fn copies_of_every_size_and_protocol_are_taken_once() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Taking, true);
@@ -102,6 +104,7 @@ fn copies_of_every_size_and_protocol_are_taken_once() {
 
 /// Packets that were relayed before the slice is taken are remembered: they may still come directly.
 #[test]
+#[ignore = "needs root"]
 fn copies_are_known_from_before_the_slice_was_taken() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Incoming, true);
@@ -117,6 +120,7 @@ fn copies_are_known_from_before_the_slice_was_taken() {
 /// A client may send the same bytes again and again. A packet that came directly and was left to the former owner does
 /// not come again, so its relayed copy is no reason to drop the next one.
 #[test]
+#[ignore = "needs root"]
 fn the_next_packet_of_the_same_bytes_is_no_copy() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Incoming, true);
@@ -137,6 +141,7 @@ fn the_next_packet_of_the_same_bytes_is_no_copy() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn with_no_room_for_more_copies_packets_are_taken() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Taking, true);

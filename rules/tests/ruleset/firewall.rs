@@ -32,6 +32,7 @@ fn dropped_by(chain: &str) -> Fate {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nft_rules_are_followed() {
     in_namespace(|| {
         assert_eq!(fate(&packet(Protocol::Udp, 53)), Fate::Passes, "no firewall at all");
@@ -91,6 +92,7 @@ fn nft_rules_are_followed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn iptables_rules_are_followed() {
     in_namespace(|| {
         let file = std::env::temp_dir().join(format!("onemac-firewall-{}", std::process::id()));
@@ -127,6 +129,7 @@ fn iptables_rules_are_followed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn answers_are_followed_on_their_way_out() {
     in_namespace(|| {
         nft_load(
@@ -151,6 +154,7 @@ fn answers_are_followed_on_their_way_out() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ports_that_lead_elsewhere_are_found() {
     in_namespace(|| {
         nft_load(

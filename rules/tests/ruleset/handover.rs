@@ -184,6 +184,7 @@ fn switch_learned_nothing_wrong(lab: &Lab) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nothing_is_lost_doubled_or_broken_in_a_handover() {
     let mut lab = Lab::new(true);
     // These connections live on A, and stay there.
@@ -240,6 +241,7 @@ fn hand_over(lab: &mut Lab, a: SliceState, b: SliceState) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn without_connections_to_follow_nothing_is_lost_or_doubled_either() {
     let mut lab = Lab::new(false);
     let datagrams = Crowd::start(&lab, datagrams);
@@ -256,6 +258,7 @@ fn without_connections_to_follow_nothing_is_lost_or_doubled_either() {
 
 /// An agent that takes over or has a new definition installs its rules: no instant without the rules that accept, or without the mask.
 #[test]
+#[ignore = "needs root"]
 fn nothing_is_lost_while_the_rules_are_replaced() {
     let mut lab = Lab::new(true);
     let newcomers = Crowd::start(&lab, newcomers);
@@ -277,6 +280,7 @@ fn nothing_is_lost_while_the_rules_are_replaced() {
 /// SYNs of one connection on both sides of the move: the new owner takes it, unless an answer of the old one
 /// comes to the client first; then that holds. Neither resets it.
 #[test]
+#[ignore = "needs root"]
 fn half_open_connections_are_opened_by_either_host() {
     for answers_again in [0, 5] {
         let mut lab = Lab::new(true);
@@ -317,6 +321,7 @@ fn half_open_connections_are_opened_by_either_host() {
 /// A router tells the sender that a packet was too large: the host on which the connection lives gets the error, though
 /// the slice is another's.
 #[test]
+#[ignore = "needs root"]
 fn errors_about_a_moving_connection_reach_its_host() {
     let mut lab = Lab::new(true);
     let clients = [client4(1), client6(1)];

@@ -53,6 +53,7 @@ fn left_alone(host: &Host) -> u64 {
 /// Connections of A, some of them on B's list: B is silent about those on its list, which go on at A, and resets the
 /// others.
 #[test]
+#[ignore = "needs root"]
 fn what_lives_elsewhere_hears_nothing_and_the_dead_hosts_clients_get_a_reset() {
     for client in CLIENTS {
         let mut lab = Lab::new(true);
@@ -86,6 +87,7 @@ fn what_lives_elsewhere_hears_nothing_and_the_dead_hosts_clients_get_a_reset() {
 
 /// A listed client may open another connection from the same port, and that one is the heir's own.
 #[test]
+#[ignore = "needs root"]
 fn a_new_connection_from_a_listed_port_is_served() {
     for client in CLIENTS {
         let mut lab = Lab::new(true);
@@ -135,6 +137,7 @@ fn many6(range: std::ops::Range<u32>) -> BTreeSet<(IpAddr, u16)> {
 
 /// The slice state and its connections come and go together, in one transaction, however many they are.
 #[test]
+#[ignore = "needs root"]
 fn slice_state_and_connections_change_at_once() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
@@ -172,6 +175,7 @@ fn slice_state_and_connections_change_at_once() {
 
 /// One element too many, or one that is gone already: nothing of the change is done.
 #[test]
+#[ignore = "needs root"]
 fn a_list_that_the_kernel_refuses_changes_nothing() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
@@ -194,6 +198,7 @@ fn a_list_that_the_kernel_refuses_changes_nothing() {
 
 /// Useless entries are left out: those of another IP version than the shared addresses, and all where nothing is tracked.
 #[test]
+#[ignore = "needs root"]
 fn what_can_not_be_listed_is_left_out() {
     in_namespace(|| {
         let untracked = |wanted: Wanted| Wanted { services: vec![all(SliceState::Heir, false)], ..wanted };
@@ -218,6 +223,7 @@ fn what_can_not_be_listed_is_left_out() {
 
 /// Changes of the list by another program are found, and repaired in place.
 #[test]
+#[ignore = "needs root"]
 fn the_list_is_verified_and_mended_in_place() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();

@@ -20,6 +20,7 @@ use proptest::prelude::*;
 /// The text and the netlink messages agree: nft loads from the text, to the last expression, the same as `install`
 /// makes, in the kernel's own representation and in nft's listing.
 #[test]
+#[ignore = "needs root"]
 fn text_and_netlink_say_the_same() {
     for (name, mut wanted) in golden_cases() {
         // The lease must not run out before it is listed, on the busiest machine.
@@ -36,6 +37,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "needs root"]
     fn whatever_is_wanted_loads_and_says_the_same(wanted in any_wanted()) {
         in_namespace(move || {
             if wanted.device != DEVICE {
@@ -49,6 +51,7 @@ proptest! {
     /// One transaction leads from any former state to the wanted one. There is none if the installed rules do not
     /// differ: an untracked cluster has no list of connections, and fewer slice states.
     #[test]
+    #[ignore = "needs root"]
     fn one_follows_the_other(former in any_wanted(), wanted in any_wanted(), kept in any::<[bool; 7]>()) {
         in_namespace(move || {
             // Some values stay the same.
@@ -192,6 +195,7 @@ fn agree(name: &str, wanted: &Wanted) {
 
 /// Neighbours by name: another table of the family, the same name in other families.
 #[test]
+#[ignore = "needs root"]
 fn foreign_tables_are_untouched() {
     in_namespace(|| {
         let foreign = "table netdev onemac2 {\n\tset owned {\n\t\ttype mark\n\t\telements = { 0x00000001 }\n\t}\n\n\
@@ -225,6 +229,7 @@ fn foreign_tables_are_untouched() {
 
 /// The kernel rounds timeouts to its ticks.
 #[test]
+#[ignore = "needs root"]
 fn a_lease_of_any_length_can_be_installed() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
@@ -237,6 +242,7 @@ fn a_lease_of_any_length_can_be_installed() {
 
 /// An earlier run's table of that name is replaced, with any contents.
 #[test]
+#[ignore = "needs root"]
 fn install_replaces_what_an_earlier_run_left() {
     in_namespace(|| {
         let left = "table netdev onemac {\n\tset owned {\n\t\ttype ipv4_addr\n\t}\n\tchain old {\n\t\tdrop\n\t}\n\
@@ -251,6 +257,7 @@ fn install_replaces_what_an_earlier_run_left() {
 
 /// A cluster without an IPv4 address, and back: the table for ARP comes and goes.
 #[test]
+#[ignore = "needs root"]
 fn a_table_that_is_not_wanted_any_more_goes() {
     in_namespace(|| {
         let without_v4 = wanted(&["2001:db8::53"]);
@@ -271,6 +278,7 @@ fn a_table_that_is_not_wanted_any_more_goes() {
 /// The largest cluster: all 4,096 slices, 32 addresses; and then far more than fits into the default send
 /// buffer (208 KiB), or into one page of libnftnl's own batches (128 KiB).
 #[test]
+#[ignore = "needs root"]
 fn large_transactions_are_one_transaction() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
@@ -308,6 +316,7 @@ fn large_transactions_are_one_transaction() {
 
 /// Other programs wait for a part of the change at most, and the kernel examines all maps only a few times.
 #[test]
+#[ignore = "needs root"]
 fn a_change_of_very_many_slices_is_a_few_transactions() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
@@ -337,6 +346,7 @@ fn a_change_of_very_many_slices_is_a_few_transactions() {
 
 /// Normal running: slices come and go and the lease is renewed, while others use nftables too.
 #[test]
+#[ignore = "needs root"]
 fn changes_hold_while_others_commit() {
     in_namespace(|| {
         let mut wanted = both();
@@ -403,6 +413,7 @@ impl<F: Fn()> Drop for OnDrop<F> {
 
 /// Every packet of the host pays for each chain on a hook.
 #[test]
+#[ignore = "needs root"]
 fn chains_come_and_go_with_the_need_for_them() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
@@ -429,6 +440,7 @@ fn chains_come_and_go_with_the_need_for_them() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_large_rules_on_a_kernel_without_ours_come_in_portions() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
@@ -453,6 +465,7 @@ fn only_large_rules_on_a_kernel_without_ours_come_in_portions() {
 
 /// A change of which one part cannot be done is not done at all, and says which part.
 #[test]
+#[ignore = "needs root"]
 fn a_refused_change_changes_nothing() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
@@ -473,6 +486,7 @@ fn a_refused_change_changes_nothing() {
 
 /// The kernel ends the lease by itself; a later renewal starts it again, expired leftovers or not.
 #[test]
+#[ignore = "needs root"]
 fn a_lease_ends_by_itself_and_can_be_renewed() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
@@ -502,6 +516,7 @@ fn a_lease_ends_by_itself_and_can_be_renewed() {
 
 /// Without the device nothing is made, and the message says which is missing.
 #[test]
+#[ignore = "needs root"]
 fn a_missing_device_is_named() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
@@ -516,6 +531,7 @@ fn a_missing_device_is_named() {
 
 /// Without the privilege nothing is made, and the message says what is needed.
 #[test]
+#[ignore = "needs root"]
 fn a_missing_privilege_is_named() {
     in_namespace(|| {
         // The raw system call concerns this thread only; with the user go its capabilities.
@@ -536,6 +552,7 @@ fn a_missing_privilege_is_named() {
 
 /// Every sysctl of the table exists for a macvlan device on this kernel, and holds what is written.
 #[test]
+#[ignore = "needs root"]
 fn the_sysctls_exist() {
     in_namespace(|| {
         run("ip", &["link", "add", "onemac0", "link", DEVICE, "type", "macvlan", "mode", "private"]);

@@ -53,6 +53,7 @@ fn elements() -> usize {
 
 /// The index of the device is remembered, and another device may have the name by now.
 #[test]
+#[ignore = "needs root"]
 fn a_lease_is_renewed_by_the_device_that_is_there() {
     in_namespace(|| {
         let wanted = host(Duration::from_millis(800));
@@ -75,6 +76,7 @@ fn a_lease_is_renewed_by_the_device_that_is_there() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_renewal_is_no_transaction() {
     in_namespace(|| {
         let wanted = host(Duration::from_millis(800));
@@ -126,6 +128,7 @@ fn lasting(test: impl FnOnce(Wire, Netfilter, Wanted) + Send + 'static) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_the_agent_can_renew() {
     lasting(|mut wire, mut netfilter, wanted| {
         let time = quantum(LONGEST, now());
@@ -145,6 +148,7 @@ fn only_the_agent_can_renew() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_frame_that_is_late_is_worth_nothing() {
     lasting(|mut wire, mut netfilter, wanted| {
         let length = 1 << (LONGEST.as_nanos() as u64 / 16).ilog2();
@@ -158,6 +162,7 @@ fn a_frame_that_is_late_is_worth_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_lease_that_is_cut_short_is() {
     lasting(|mut wire, mut netfilter, wanted| {
         assert_eq!(netfilter.renew(&with_lease(&wanted, LONGEST)).unwrap(), Renewed::ByPackets);
@@ -182,6 +187,7 @@ fn a_lease_that_is_cut_short_is() {
 
 /// A wall clock that is set back by less than the lease: the times that come again expire before they are over.
 #[test]
+#[ignore = "needs root"]
 fn what_would_expire_before_its_time_is_made_anew() {
     lasting(|_, mut netfilter, wanted| {
         let lease = lease_for(LONGEST);
@@ -201,6 +207,7 @@ fn what_would_expire_before_its_time_is_made_anew() {
 
 /// If anything stops the frames, the kernel still accepts after a renewal, or the agent gets an error.
 #[test]
+#[ignore = "needs root"]
 fn a_renewal_is_read_back() {
     lasting(|mut wire, mut netfilter, wanted| {
         let renewed = |netfilter: &mut Netfilter| netfilter.renew(&with_lease(&wanted, LONGEST));
@@ -252,6 +259,7 @@ fn a_renewal_is_read_back() {
 
 /// The other end may be gone, and the device may be a bridge.
 #[test]
+#[ignore = "needs root"]
 fn a_renewal_needs_no_carrier_and_works_on_a_bridge() {
     in_namespace(|| {
         run("ip", &["link", "add", "br0", "type", "bridge"]);
@@ -270,6 +278,7 @@ fn a_renewal_needs_no_carrier_and_works_on_a_bridge() {
 
 /// Others' transactions, however long, do not keep the agent from renewing.
 #[test]
+#[ignore = "needs root"]
 fn a_renewal_waits_for_nobody_elses_transaction() {
     lasting(|_, mut netfilter, wanted| {
         let elements: Vec<String> = (0..100_000u32).map(|n| Ipv4Addr::from(n).to_string()).collect();

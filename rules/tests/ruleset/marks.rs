@@ -58,6 +58,7 @@ fn marks_are(wanted: Wanted, expected: &[(&str, u8, u16, usize)]) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn all_ports_of_a_service_have_its_mark() {
     let services = services().into_iter().map(|service| service.owning(0..16)).collect();
     let two = ["192.0.2.53", "2001:db8::53"];
@@ -76,6 +77,7 @@ fn all_ports_of_a_service_have_its_mark() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn all_other_ports_may_have_one_and_a_port_another_at_each_address() {
     let services = by_address().services.into_iter().map(|service| service.owning(0..64)).collect();
     let forwards = by_marks(&[("ns", 2), ("mail", 3), ("default", 4)]);

@@ -64,6 +64,7 @@ fn with_rules(test: impl FnOnce(Wire, Netfilter) + Send + 'static) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn clients_are_told_apart_as_predicted_and_counted() {
     with_rules(|mut wire, mut netfilter| {
         for owned in [true, false] {
@@ -84,6 +85,7 @@ fn clients_are_told_apart_as_predicted_and_counted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn fragments_and_echo_requests_go_by_their_source() {
     with_rules(|mut wire, _| {
         for (client, owned) in [(mine4(), true), (theirs4(), false)] {
@@ -119,6 +121,7 @@ fn fragments_and_echo_requests_go_by_their_source() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn icmp_errors_go_to_the_host_of_the_connection() {
     with_rules(|mut wire, _| {
         for (client, owned) in [(mine4(), true), (theirs4(), false)] {
@@ -148,6 +151,7 @@ fn icmp_errors_go_to_the_host_of_the_connection() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn one_host_answers_who_has_the_address() {
     with_rules(|mut wire, _| {
         let ask =
@@ -180,6 +184,7 @@ fn one_host_answers_who_has_the_address() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nothing_else_comes_in_by_the_cluster_mac() {
     with_rules(|mut wire, _| {
         for (kind, payload) in [
@@ -196,6 +201,7 @@ fn nothing_else_comes_in_by_the_cluster_mac() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn without_a_lease_nothing_is_accepted_or_answered() {
     with_rules(|mut wire, mut netfilter| {
         let frames = [
@@ -235,6 +241,7 @@ fn without_a_lease_nothing_is_accepted_or_answered() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn slices_change_hands_at_once() {
     with_rules(|mut wire, mut netfilter| {
         let mine = &host().services[0];
@@ -248,6 +255,7 @@ fn slices_change_hands_at_once() {
 
 /// If another program takes slices out of the map, the host is silent for them.
 #[test]
+#[ignore = "needs root"]
 fn a_slice_that_is_not_in_the_map_is_dropped() {
     with_rules(|mut wire, _| {
         run("nft", &["flush", "map", "netdev", "onemac", "slices"]);
@@ -266,6 +274,7 @@ fn a_slice_that_is_not_in_the_map_is_dropped() {
 
 /// The first look sees only headers without options; those with options are told apart all the same.
 #[test]
+#[ignore = "needs root"]
 fn ip_options_do_not_change_the_owner() {
     with_rules(|mut wire, _| {
         for (client, owned) in [(mine4(), true), (theirs4(), false)] {
@@ -277,6 +286,7 @@ fn ip_options_do_not_change_the_owner() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_mask_and_the_guards_hold() {
     with_rules(|mut wire, _| {
         let wanted = host();

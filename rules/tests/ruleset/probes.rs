@@ -20,6 +20,7 @@ fn probes(port: u16) -> [Vec<u8>; 2] {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn probes_of_other_hosts_pass_whatever_their_slice() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Foreign, true);
@@ -43,6 +44,7 @@ fn probes_of_other_hosts_pass_whatever_their_slice() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn whose_probes_pass_changes_without_new_rules() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Foreign, true);
@@ -63,6 +65,7 @@ fn whose_probes_pass_changes_without_new_rules() {
 /// A service that takes every port takes that of the probes too. A probe that a host has forwarded would not tell
 /// whether clients reach the host.
 #[test]
+#[ignore = "needs root"]
 fn probes_stay_where_every_port_is_forwarded() {
     let address = |address: &str| ServerPlace::Address {
         address: address.parse().unwrap(),

@@ -7,6 +7,7 @@ use onemac_rules::{
 
 /// Anybody can send single segments from any address: they must not fill the map for long.
 #[test]
+#[ignore = "needs root"]
 fn a_connection_that_has_not_begun_is_forgotten_soon() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Own, true);

@@ -31,6 +31,7 @@ fn devices_may_come_later() -> bool {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_saved_ruleset_loads_where_the_device_is_and_accepts_nothing() {
     // The lease is over by the time of the next boot, by both clocks.
     let over = Lease { timeout: std::time::Duration::from_millis(1), deadline_unix_ns: 1 };
@@ -55,6 +56,7 @@ fn a_saved_ruleset_loads_where_the_device_is_and_accepts_nothing() {
 /// Only the hooks of the chains name the device. Kernels before 6.16 want it there for those; docs/ruleset.md says what
 /// to do about that.
 #[test]
+#[ignore = "needs root"]
 fn a_saved_ruleset_loads_without_the_device() {
     let text = saved(None);
     onemac_testkit::Netns::new().unwrap().run(|| match nft_load(&text, &[]) {
@@ -69,6 +71,7 @@ fn a_saved_ruleset_loads_without_the_device() {
 
 /// nft lists some of the text in other words, whose types must still fit the sets and maps that they meet.
 #[test]
+#[ignore = "needs root"]
 fn what_nft_lists_it_loads_again() {
     for (name, wanted) in golden_cases() {
         in_namespace(move || {

@@ -70,6 +70,7 @@ fn all(state: SliceState) -> impl Fn(Service) -> Service {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn every_packet_belongs_to_one_service() {
     for own in ["dns", "web", "default"] {
         in_namespace(move || {
@@ -100,6 +101,7 @@ fn every_packet_belongs_to_one_service() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_is_relayed_is_counted_for_its_service() {
     in_namespace(|| {
         let relaying = all(SliceState::Relaying(PROBE_MAC.into()));
@@ -119,6 +121,7 @@ fn what_is_relayed_is_counted_for_its_service() {
 
 /// One port, and the address tells the service.
 #[test]
+#[ignore = "needs root"]
 fn a_port_may_be_another_services_at_another_address() {
     let address = |text: &str| text.parse::<std::net::IpAddr>().unwrap();
     let mut frames = Vec::new();
@@ -172,6 +175,7 @@ fn a_port_may_be_another_services_at_another_address() {
 
 /// Services change hands one by one, and are read back one by one.
 #[test]
+#[ignore = "needs root"]
 fn services_change_independently() {
     in_namespace(|| {
         let wanted = Wanted { slices: 16, services: services(), ..wanted(&["192.0.2.53", "2001:db8::53"]) };
@@ -212,6 +216,7 @@ fn services_change_independently() {
 
 /// Each service relays to its own new owner.
 #[test]
+#[ignore = "needs root"]
 fn services_are_relayed_apart() {
     in_namespace(|| {
         let other = onemac_rules::MacAddr([0x52, 0x54, 0, 0x12, 0x34, 0x98]);

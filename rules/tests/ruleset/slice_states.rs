@@ -37,6 +37,7 @@ fn expect(state: SliceState, tracked: bool, expected: &'static [(&str, Fate, Fat
 type Expected = &'static [(&'static str, Fate, Fate)];
 
 #[test]
+#[ignore = "needs root"]
 fn own_takes_everything() {
     const ALL: Expected = &[
         ("opening", In, In),
@@ -57,6 +58,7 @@ fn own_takes_everything() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn foreign_takes_nothing() {
     const NOTHING: Expected = &[
         ("opening", Dropped, Dropped),
@@ -74,6 +76,7 @@ fn foreign_takes_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn shared_leaves_strange_connections_in_peace() {
     expect(
         SliceState::Shared,
@@ -93,6 +96,7 @@ fn shared_leaves_strange_connections_in_peace() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn heir_leaves_in_peace_what_lives_elsewhere_and_nothing_else() {
     expect(
         SliceState::Heir,
@@ -114,6 +118,7 @@ fn heir_leaves_in_peace_what_lives_elsewhere_and_nothing_else() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn taking_takes_what_comes_by_itself_and_relayed() {
     expect(
         SliceState::Taking,
@@ -143,6 +148,7 @@ fn taking_takes_what_comes_by_itself_and_relayed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn moving_keeps_what_lives_here() {
     expect(
         SliceState::Moving,
@@ -161,6 +167,7 @@ fn moving_keeps_what_lives_here() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn relaying_keeps_what_lives_here_and_sends_on_what_may_be_new() {
     expect(
         SliceState::Relaying(PEER),
@@ -190,6 +197,7 @@ fn relaying_keeps_what_lives_here_and_sends_on_what_may_be_new() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn incoming_takes_what_is_relayed() {
     expect(
         SliceState::Incoming,
@@ -215,6 +223,7 @@ fn incoming_takes_what_is_relayed() {
 /// A question for the address, and the later fragment of a TCP segment: seen on the device, since neither
 /// gets to where packets are looked for.
 #[test]
+#[ignore = "needs root"]
 fn questions_and_fragments() {
     let cases = [
         (SliceState::Foreign, Dropped, Dropped),
@@ -248,6 +257,7 @@ fn questions_and_fragments() {
 
 /// The kernel gives broadcasts to a macvlan device by a worker, which may wait for a busy host's processors.
 #[test]
+#[ignore = "needs root"]
 fn questions_reach_the_shared_device_at_once() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Own, true);
@@ -279,6 +289,7 @@ fn questions_reach_the_shared_device_at_once() {
 /// A segment in two fragments shares the fate of the first, whichever comes first, and with any bytes in the second in
 /// place of ports and flags.
 #[test]
+#[ignore = "needs root"]
 fn fragments_of_a_segment_stay_together() {
     let orphaned = |state| if state == SliceState::Heir { In } else { Dropped };
     for state in [
@@ -322,6 +333,7 @@ fn fragments_of_a_segment_stay_together() {
 
 /// No lease, no service: in no state does anything pass, in or on.
 #[test]
+#[ignore = "needs root"]
 fn without_a_lease_nothing_passes_in_any_slice_state() {
     for state in EACH {
         for tracked in [true, false] {
@@ -353,6 +365,7 @@ fn without_a_lease_nothing_passes_in_any_slice_state() {
 
 /// A datagram for a tracked service, and its answer, leave no trace in conntrack.
 #[test]
+#[ignore = "needs root"]
 fn datagrams_are_not_tracked() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Own, true);
@@ -380,6 +393,7 @@ fn datagrams_are_not_tracked() {
 
 /// An agent that takes over from one that was killed finds everything as it was left.
 #[test]
+#[ignore = "needs root"]
 fn slice_states_are_read_back() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();

@@ -9,6 +9,7 @@ use onemac_rules::{
 
 /// Each kind of tampering, and the one difference that tells of it.
 #[test]
+#[ignore = "needs root"]
 fn verification_sees_each_kind_of_tampering() {
     in_namespace(|| {
         let rules = ruleset(&onemac_rules::Wanted { just_moved: true, ..both() });
@@ -131,6 +132,7 @@ fn rule_handle(number: usize) -> String {
 
 /// A flushed chain loses all its rules, and each is named with its number.
 #[test]
+#[ignore = "needs root"]
 fn verification_names_every_rule_of_a_flushed_chain() {
     in_namespace(|| {
         let rules = ruleset(&both());
@@ -149,6 +151,7 @@ fn verification_names_every_rule_of_a_flushed_chain() {
 
 /// A parameter that was changed in place: another seed, device, size.
 #[test]
+#[ignore = "needs root"]
 fn verification_compares_to_the_last_parameter() {
     in_namespace(|| {
         run("ip", &["link", "set", "far", "up"]);

@@ -24,6 +24,7 @@ const GRE: u8 = 47;
 const FRAMES: usize = 512;
 
 #[test]
+#[ignore = "needs root"]
 fn what_the_program_drops_the_rules_would_have_dropped() {
     in_namespace(|| {
         let (mut reject, program) = Reject::load().unwrap();
@@ -62,6 +63,7 @@ fn what_the_program_drops_the_rules_would_have_dropped() {
 
 /// A slice opens before the rules accept it, and closes after them.
 #[test]
+#[ignore = "needs root"]
 fn while_the_rules_change_whatever_either_accepts_passes() {
     in_namespace(|| {
         let (mut reject, program) = Reject::load().unwrap();

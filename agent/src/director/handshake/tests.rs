@@ -104,6 +104,7 @@ fn unwrap_all(socket: Socket, behind: usize, with_header: bool) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_server_answers_clients_only_with_all_that_its_method_takes() {
     let lab = Lab::new();
     let _listener = lab.server.within(|| Ok(TcpListener::bind("[::]:80")?)).unwrap();

@@ -481,6 +481,7 @@ mod tests {
 
     /// A host that has just become the last one takes all slices of all services.
     #[test]
+    #[ignore = "needs root"]
     fn the_lease_is_renewed_while_a_large_change_is_under_way() {
         let slices = || (0..4096).map(|slice| (slice, SliceState::Own)).collect();
         let service = |n: u16, slices| Service {
@@ -513,6 +514,7 @@ mod tests {
 
     /// Repeating a request does not carry out a change that the kernel has refused, even after a new installation.
     #[test]
+    #[ignore = "needs root"]
     fn what_was_refused_is_not_done_by_asking_again() {
         let service = |own: &[u32]| {
             let mut service = Service::everything("default", true);
