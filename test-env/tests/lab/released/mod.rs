@@ -1,8 +1,8 @@
-//! Interfaces since the released program (`test-env/released`) on which programs and people rely: commands, flags, keys of every
-//! JSON, metrics. And its stored data: recordings, run directory.
+//! The compatibility contract: commands, flags, JSON keys, metrics and recordings of every release still work.
 //!
-//! The lists beside this file were written by the released program:
-//! `ONEMAC_BIN=PROGRAM ONEMAC_WRITE_CONTRACT=1 cargo test -p onemac-test-env --test lab -- --ignored released`.
+//! Each directory next to this file was written by that release's binary: 0.1.0 by commit 620b324, and 0.2.0 by commit 103584ba.
+//! For a new release, add it to [`RELEASES`], create its directory, update `test-env/released.txt`, and run
+//! `ONEMAC_BIN=BINARY ONEMAC_WRITE_CONTRACT=VERSION test-env/test released::`. Then delete keys that depend on chance.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,29 +14,42 @@ use anyhow::{Context, Result, ensure};
 use onemac_test_env::{Host, Lab, Plan, binary};
 use serde_json::Value;
 
-/// Lines that hold for the released program.
+const RELEASES: [&str; 2] = ["0.1.0", "0.2.0"];
+
+/// One line for each command, flag, key or metric.
 type Contract = BTreeSet<String>;
 
-fn beside(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lab/released").join(name)
+fn snapshot(release: &str, name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lab/released").join(release).join(name)
 }
 
-/// Compares with the released program's list, or writes that list.
-fn keeps(name: &str, found: &Contract) -> Result<()> {
-    let file = beside(name);
-    if std::env::var_os("ONEMAC_WRITE_CONTRACT").is_some() {
+/// Returns the file to write, if this run takes a snapshot.
+fn snapshot_to_write(name: &str) -> Option<PathBuf> {
+    std::env::var("ONEMAC_WRITE_CONTRACT").ok().map(|release| snapshot(&release, name))
+}
+
+/// Fails unless `found` includes the snapshot of every release.
+fn check_contract(name: &str, found: &Contract) -> Result<()> {
+    if let Some(file) = snapshot_to_write(name) {
         let text: String = found.iter().map(|line| format!("{line}\n")).collect();
-        return fs::write(&file, text).context("could not write the contract");
+        fs::write(&file, text).with_context(|| format!("could not write {}", file.display()))?;
     }
-    let text = fs::read_to_string(&file)?;
-    ensure!(text.lines().count() > 20, "{} is too short to be it", file.display());
-    // A field that had a number then may be null at this moment.
+    // A field that had a value in the snapshot may be null at this moment.
     let is_null = |line: &str| {
         let typed = |path: &str| found.iter().any(|line| line.starts_with(&format!("{path}: ")));
         line.split_once(": ").is_some_and(|(path, _)| found.contains(path) && !typed(path))
     };
-    let missing: Vec<&str> = text.lines().filter(|line| !found.contains(*line) && !is_null(line)).collect();
-    ensure!(missing.is_empty(), "the released program has these, and this one has not: {missing:#?}");
+    for release in RELEASES {
+        let file = snapshot(release, name);
+        let text = fs::read_to_string(&file)?;
+        ensure!(text.lines().count() > 20, "{} is truncated", file.display());
+        let missing: Vec<&str> =
+            text.lines().filter(|line| !found.contains(*line) && !is_null(line)).collect();
+        ensure!(
+            missing.is_empty(),
+            "these were part of release {release}, and are missing now: {missing:#?}"
+        );
+    }
     Ok(())
 }
 
@@ -94,10 +107,10 @@ fn flags(program: &Path, command: &[String], found: &mut Contract) -> Result<()>
 
 #[test]
 #[ignore = "needs root"]
-fn every_command_and_flag_is_there() -> Result<()> {
+fn commands_and_flags_still_exist() -> Result<()> {
     let mut found = Contract::new();
     flags(&binary()?, &[], &mut found)?;
-    keeps("commands.txt", &found)
+    check_contract("commands.txt", &found)
 }
 
 /// Collects each key of a JSON value by its path, with the type of its value.
@@ -147,7 +160,7 @@ fn json(host: &Host, command: &[&str]) -> Result<Vec<Value>> {
 
 #[test]
 #[ignore = "needs root"]
-fn every_key_and_every_metric_is_there() -> Result<()> {
+fn json_keys_and_metrics_still_exist() -> Result<()> {
     let lab = lab()?;
     lab.start_agents()?;
     let host = lab.host(1);
@@ -158,6 +171,16 @@ fn every_key_and_every_metric_is_there() -> Result<()> {
         let failed = status["counters"]["checks"]["dns"]["failed"].as_u64() > Some(0);
         Ok(serves && failed && status["view"]["agreed"] == true)
     })?;
+    // Some keys, such as rates, appear only after a while.
+    let mut found = Contract::new();
+    lab.wait_until("every key of the contract", Duration::from_secs(30), || {
+        collect_keys(host, &mut found)?;
+        check_contract("keys.txt", &found).map(|()| true)
+    })
+    .map(drop)
+}
+
+fn collect_keys(host: &Host, found: &mut Contract) -> Result<()> {
     let definition = host.definition_path().display().to_string();
     let commands: [&[&str]; 8] = [
         &["status", "--json"],
@@ -169,14 +192,13 @@ fn every_key_and_every_metric_is_there() -> Result<()> {
         &["plan", &definition, "--host", "h1", "--json"],
         &["doctor", &definition, "--host", "h1", "--json"],
     ];
-    let mut found = Contract::new();
     for command in commands {
         let name = command[..command.len() - 1]
             .iter()
             .filter(|word| !word.contains('/'))
             .copied()
             .collect::<Vec<_>>();
-        json(host, command)?.iter().for_each(|value| keys(&name.join(" "), value, &mut found));
+        json(host, command)?.iter().for_each(|value| keys(&name.join(" "), value, found));
     }
     for line in host.onemac(&["metrics"])?.stdout.lines().filter(|line| !line.starts_with('#')) {
         // Names and labels; their values vary.
@@ -185,7 +207,7 @@ fn every_key_and_every_metric_is_there() -> Result<()> {
         let names = labels.split("\",").filter_map(|label| label.split_once("=\""));
         found.extend(names.map(|(label, _)| format!("metric {name} {label}")));
     }
-    keeps("keys.txt", &found)
+    Ok(())
 }
 
 /// File with a recording of three seconds, in which a host joins and serves with another one.
@@ -193,20 +215,24 @@ const RECORDING: &str = "recording";
 
 #[test]
 #[ignore = "needs root"]
-fn its_recordings_are_replayed() -> Result<()> {
-    let file = beside(RECORDING);
-    if std::env::var_os("ONEMAC_WRITE_CONTRACT").is_some() {
+fn recordings_still_replay() -> Result<()> {
+    if let Some(file) = snapshot_to_write(RECORDING) {
         let lab = Lab::build(&Plan::hosts(2))?;
         let _ = fs::remove_file(&file);
-        let arguments = vec!["--record".into(), file.clone().into_os_string()];
+        let arguments = vec!["--record".into(), file.into_os_string()];
         lab.host(2).start_agent()?;
         lab.host(1).start_agent_in(onemac_test_env::Surroundings { arguments, ..Default::default() })?;
         lab.wait_settled()?;
         lab.host(1).stop_agent()?;
     }
-    let said = Command::new(binary()?).arg("replay").arg(&file).output()?;
-    let text = String::from_utf8(said.stdout)?;
-    ensure!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
-    ensure!(text.contains("host h1 of cluster lab") && text.contains("kernel, change"), "{text}");
+    for release in RELEASES {
+        let output = Command::new(binary()?).arg("replay").arg(snapshot(release, RECORDING)).output()?;
+        let text = String::from_utf8(output.stdout)?;
+        ensure!(output.status.success(), "{release}: {}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            text.contains("host h1 of cluster lab") && text.contains("kernel, change"),
+            "{release}: {text}"
+        );
+    }
     Ok(())
 }
