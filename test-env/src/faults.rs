@@ -58,40 +58,40 @@ pub const FAULTS: &[Fault] = &[
     }),
     lan("an agent is stopped for less than its lease", 4, |lab| pause(lab, Duration::from_millis(500))),
     lan("an agent is stopped for longer than its lease", 4, |lab| pause(lab, Duration::from_secs(2))),
-    lan("a cable is out and in again", 4, |lab| {
+    lan("a cable is unplugged and plugged back in", 4, |lab| {
         lab.host(2).set_cable(false)?;
         wait_all_owned_by(lab, &[1, 3, 4])?;
         lab.host(2).set_cable(true)
     }),
-    lan("a third of what one host says is lost", 4, |lab| lose(lab, Way::From, What::Words, 30)),
-    lan("a third of what one host should hear is lost", 4, |lab| lose(lab, Way::To, What::Words, 30)),
-    lan("one host's gossip goes nowhere", 4, |lab| lose(lab, Way::From, What::Gossip, 100)),
-    lan("one host hears no gossip", 4, |lab| lose(lab, Way::To, What::Gossip, 100)),
-    lan("one host is mute, but hears", 4, |lab| lose(lab, Way::From, What::Words, 100)),
-    lan("one host is deaf, but is heard", 4, |lab| lose(lab, Way::To, What::Words, 100)),
-    lan("a third of all words is lost", 4, |lab| {
+    lan("30 % of one host's outgoing messages are lost", 4, |lab| lose(lab, Way::From, What::Words, 30)),
+    lan("30 % of one host's incoming messages are lost", 4, |lab| lose(lab, Way::To, What::Words, 30)),
+    lan("one host cannot send gossip", 4, |lab| lose(lab, Way::From, What::Gossip, 100)),
+    lan("one host cannot receive gossip", 4, |lab| lose(lab, Way::To, What::Gossip, 100)),
+    lan("one host cannot send any messages", 4, |lab| lose(lab, Way::From, What::Words, 100)),
+    lan("one host cannot receive any messages", 4, |lab| lose(lab, Way::To, What::Words, 100)),
+    lan("30 % of all messages are lost", 4, |lab| {
         for host in lab.hosts() {
             lab.switch().lose(&host.port(), Way::From, What::Words, 30)?;
         }
         sleep(EXPIRY * 2);
         lab.switch().lose_nothing()
     }),
-    apart("the gossip network is cut from one host", 4, |lab| {
+    apart("one host loses its gossip link", 4, |lab| {
         lab.host(2).set_gossip_cable(false)?;
         sleep(EXPIRY * 2);
         lab.host(2).set_gossip_cable(true)
     }),
-    apart("the gossip network is cut from all hosts", 4, |lab| {
+    apart("all hosts lose their gossip links", 4, |lab| {
         lab.hosts().iter().try_for_each(|host| host.set_gossip_cable(false))?;
         sleep(EXPIRY * 2);
         lab.hosts().iter().try_for_each(|host| host.set_gossip_cable(true))
     }),
-    apart("the clients' wire is cut from one host, gossip is not", 4, |lab| {
+    apart("one host loses its service link, but not gossip", 4, |lab| {
         lab.host(2).set_cable(false)?;
         wait_all_owned_by(lab, &[1, 3, 4])?;
         lab.host(2).set_cable(true)
     }),
-    apart("the clients' wire is broken beyond one host's port, gossip is not", 4, |lab| {
+    apart("one host's service link fails with the carrier up", 4, |lab| {
         for way in [Way::From, Way::To] {
             lab.switch().lose(&lab.host(2).port(), way, What::Frames, 100)?;
         }
@@ -99,28 +99,28 @@ pub const FAULTS: &[Fault] = &[
         wait_all_owned_by(lab, &[1, 3, 4])?;
         lab.switch().lose_nothing()
     }),
-    lan("all processors are busy for ten seconds", 4, |lab| {
+    lan("all CPUs are busy for ten seconds", 4, |lab| {
         let _busy = Busy::start(lab, 6)?;
         sleep(Duration::from_secs(10));
         Ok(())
     }),
-    lan("a host dies while all processors are busy", 4, |lab| {
+    lan("a host fails while all CPUs are busy", 4, |lab| {
         let _busy = Busy::start(lab, 4)?;
         lab.host(2).power_off()?;
         lab.wait_settled()?;
         lab.host(2).power_on()?;
         lab.wait_settled().map(drop)
     }),
-    lan("all agents are killed at once and started again", 4, |lab| {
+    lan("all agents are killed at once and restarted", 4, |lab| {
         lab.hosts().iter().for_each(crate::Host::kill_agent);
         lab.start_agents()
     }),
-    lan("all hosts lose their power at once", 4, |lab| {
+    lan("all hosts lose power at once", 4, |lab| {
         lab.hosts().iter().try_for_each(crate::Host::power_off)?;
         sleep(EXPIRY);
         lab.hosts().iter().try_for_each(crate::Host::power_on)
     }),
-    lan("a host joins in the middle of a death", 4, |lab| {
+    lan("a host joins during a failover", 4, |lab| {
         away(lab, &[4])?;
         lab.host(2).power_off()?;
         // The other hosts have not noticed the death yet.
@@ -134,7 +134,7 @@ pub const FAULTS: &[Fault] = &[
         lab.host(3).start_agent()?;
         lab.host(4).start_agent()
     }),
-    lan("a host leaves in order and returns", 4, |lab| {
+    lan("a host leaves gracefully and returns", 4, |lab| {
         away(lab, &[2])?;
         lab.host(2).start_agent()
     }),
@@ -194,7 +194,7 @@ impl fmt::Display for Outcome {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { sent, lost, twice, silence, .. } = self;
         let length = silence.length.as_secs_f64();
-        write!(out, "longest silence {length:.3} s; of {sent} numbers {lost} lost, {twice} answered twice")
+        write!(out, "longest outage {length:.3} s; {lost} of {sent} queries lost, {twice} duplicate replies")
     }
 }
 

@@ -95,9 +95,9 @@ pub fn kinds_of(victim: &Host, peer: &Host, earlier: &Recording, present: &Recor
         Kind { name: "forged from a host's address", frames: noise(peer.v4()) },
         Kind { name: "forged, of all sizes", frames: sizes },
         Kind { name: "replayed", frames: recorded(&present) },
-        Kind { name: "recorded from an earlier run (asks for greetings)", frames: recorded(&earlier) },
-        Kind { name: "forged frames on the service wire", frames: forged_beacons.collect() },
-        Kind { name: "replayed frames on the service wire", frames: beacons },
+        Kind { name: "recorded from an earlier run (triggers handshakes)", frames: recorded(&earlier) },
+        Kind { name: "forged frames on the service link", frames: forged_beacons.collect() },
+        Kind { name: "replayed frames on the service link", frames: beacons },
     ];
     for kind in &kinds {
         // Two hosts that receive each other's frames from the start exchange few datagrams.

@@ -108,7 +108,10 @@ impl Lab {
         static COUNT: AtomicU32 = AtomicU32::new(1);
         let hosts = plan.definition.hosts.len();
         ensure!(hosts <= topology::HOSTS_MAX.into(), "a lab has addresses for {} hosts", topology::HOSTS_MAX);
-        ensure!(nix::unistd::geteuid().is_root(), "the lab makes network namespaces: run it as root");
+        ensure!(
+            nix::unistd::geteuid().is_root(),
+            "the lab must run as root, because it creates network namespaces"
+        );
         progress::tell(format!("building a lab of {hosts} hosts"));
         janitor::sweep();
         let prefix = match &plan.label {
@@ -275,10 +278,10 @@ impl Lab {
         limit: Duration,
         condition: impl FnMut() -> Result<bool>,
     ) -> Result<Duration> {
-        progress::tell(format!("waiting: {what}"));
+        progress::tell(format!("waiting for: {what}"));
         poll_until(limit, condition)
             .inspect_err(|error| {
-                eprintln!("gave up waiting for: {what}: {error:#}\n{}", self.report());
+                eprintln!("Gave up waiting for: {what}: {error:#}\n{}", self.report());
             })
             .with_context(|| format!("waited for: {what}"))
     }
@@ -296,7 +299,7 @@ impl Lab {
     /// # Errors
     /// With the missing condition.
     pub fn settles_within(&self, limit: Duration) -> Result<()> {
-        progress::tell("waiting: all agree");
+        progress::tell("waiting for the cluster to converge");
         // Many agents on one machine need their time to agree.
         let pause = Duration::from_millis(10) * self.hosts.len() as u32;
         let look = || {
@@ -314,7 +317,7 @@ impl Lab {
             if let Some(status) = host.agent_has_died() {
                 let (name, log) = (host.name(), host.agent_log(10));
                 return Err(Hopeless(format!(
-                    "the agent of {name} has ended ({status}); its log ends:\n{log}"
+                    "the agent of {name} has exited ({status}). The end of its log:\n{log}"
                 ))
                 .into());
             }
@@ -326,7 +329,11 @@ impl Lab {
             let status = self.host_named(name)?.agent_status()?;
             let takes_part = status["state"] == "serving" || status["state"] == "draining";
             ensure!(takes_part, "{name} is {}", status["state"]);
-            ensure!(status["view"]["agreed"] == true, "{name} is not agreed: view {}", status["view"]);
+            ensure!(
+                status["view"]["agreed"] == true,
+                "{name} has not reached agreement: view {}",
+                status["view"]
+            );
             let alive: BTreeSet<String> = status["hosts"]
                 .as_array()
                 .into_iter()
@@ -334,16 +341,16 @@ impl Lab {
                 .filter(|host| host["alive"] == true)
                 .filter_map(|host| host["name"].as_str().map(str::to_owned))
                 .collect();
-            ensure!(alive == living, "{name} believes {alive:?} alive, not {living:?}");
+            ensure!(alive == living, "{name} considers {alive:?} alive, expected {living:?}");
             let blind = status["hosts"].as_array().into_iter().flatten().find(|host| host["blind"] == true);
             ensure!(
                 blind.is_none(),
-                "{name} holds {} for blind",
+                "{name} reports that {} receives no VIP traffic",
                 blind.map(|host| host["name"].to_string()).unwrap_or_default()
             );
             let services = status["services"].as_array().into_iter().flatten();
             let unsettled: u64 = services.filter_map(|service| service["unsettled"].as_u64()).sum();
-            ensure!(unsettled == 0, "{unsettled} slices are changing hands at {name}");
+            ensure!(unsettled == 0, "{unsettled} slices are being handed over on {name}");
             views.insert(status["view"]["id"].to_string());
             owned += owned_slices(&status)?;
         }

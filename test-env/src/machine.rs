@@ -1,34 +1,56 @@
-//! Packets that the machine under all labs loses, where no host of a lab can see it.
+//! Detects stalls and packet drops of the test machine itself, and retries the tests that they disturbed.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 
+use crate::failure::{LossOrDelay, SafetyViolation};
 use crate::watch::Stills;
 
-/// Limit on attempts that the machine disturbs.
-const ATTEMPTS: usize = 4;
-/// Longest time that the most urgent thread of a running processor waits.
-const STOOD_STILL: Duration = Duration::from_millis(400);
+const MAX_ATTEMPTS: usize = 4;
+/// A CPU counts as stalled if a thread of the highest priority had to wait this long for it.
+const STALL: Duration = Duration::from_millis(400);
+/// Environment variable that names a file to which each retry adds a line. `test-env/test` prints it in its summary.
+pub const RETRY_LOG: &str = "ONEMAC_RETRY_LOG";
 
-/// Makes an attempt, and repeats it after a failure during which the machine itself dropped frames or stood still: the hosts'
-/// promises hold only on a machine that runs. Each disturbance is printed.
+/// Runs `attempt`, and repeats it if it failed with [`LossOrDelay`] while the machine stalled or dropped frames.
+///
+/// No other error is retried, and neither is an attempt that saw a [`SafetyViolation`].
 ///
 /// # Errors
-/// Those of the last attempt.
+/// The error of the last attempt.
 pub fn undisturbed<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
-    for _ in 1..ATTEMPTS {
-        let disturbance = Disturbance::watch()?;
-        match (attempt(), disturbance.told()?) {
-            (Err(error), Some(disturbance)) => eprintln!("{disturbance}, so once more; {error:#}"),
-            (settled, _) => return settled,
+    for _ in 1..MAX_ATTEMPTS {
+        SafetyViolation::take_recorded();
+        let watch = Disturbance::watch()?;
+        let (result, disturbance) = (attempt(), watch.finish()?);
+        let error = match result {
+            Err(error) if error.is::<LossOrDelay>() => error,
+            result => return result,
+        };
+        if let Some(violation) = SafetyViolation::take_recorded() {
+            return Err(anyhow::Error::new(violation).context(format!("{error:#}")));
         }
+        let Some(disturbance) = disturbance else { return Err(error) };
+        log_retry(&disturbance, &format!("{error:#}"))?;
     }
     attempt()
 }
 
-/// Watches for disturbances of all labs by the machine itself.
+/// Reports a retry on standard error and in [`RETRY_LOG`].
+pub(crate) fn log_retry(disturbance: &str, failure: &str) -> Result<()> {
+    eprintln!("Retrying because {disturbance}: {failure}");
+    let Some(path) = std::env::var_os(RETRY_LOG) else { return Ok(()) };
+    // The test harness names each test's thread after the test.
+    let line = format!("{}: {disturbance}\n", std::thread::current().name().unwrap_or("unnamed thread"));
+    let file = File::options().create(true).append(true).open(&path);
+    file.and_then(|mut file| file.write_all(line.as_bytes()))
+        .with_context(|| format!("could not append to {}", path.display()))
+}
+
+/// Watches the machine for stalls and packet drops, which affect every lab on it.
 #[derive(Debug)]
 pub(crate) struct Disturbance {
     stills: Stills,
@@ -36,17 +58,16 @@ pub(crate) struct Disturbance {
 }
 
 impl Disturbance {
-    /// Starts the watch.
     pub fn watch() -> Result<Self> {
         Ok(Self { stills: Stills::watch()?, dropped: backlog_drops()? })
     }
 
-    /// Returns the disturbances since then, if there were any.
-    pub fn told(self) -> Result<Option<String>> {
-        let (still, dropped) = (self.stills.longest()?, backlog_drops()? - self.dropped);
-        let disturbed = dropped > 0 || still > STOOD_STILL;
+    /// Stops watching, and describes the disturbance if there was one.
+    pub fn finish(self) -> Result<Option<String>> {
+        let (stall, dropped) = (self.stills.longest()?, backlog_drops()? - self.dropped);
+        let disturbed = dropped > 0 || stall > STALL;
         Ok(disturbed.then(|| {
-            format!("the machine dropped {dropped} frames, and a processor stood still for up to {still:?}")
+            format!("the machine stalled for {} ms and dropped {dropped} frames", stall.as_millis())
         }))
     }
 }

@@ -4,7 +4,9 @@ use std::fmt;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, bail};
+
+use crate::failure::SafetyViolation;
 
 /// Pause between two checks. Short beside every timing under test, long beside one check.
 const STEP: Duration = Duration::from_millis(25);
@@ -23,22 +25,20 @@ impl fmt::Display for Hopeless {
 
 impl std::error::Error for Hopeless {}
 
-/// Checks again and again until the condition holds, and returns the time that this took. A check that fails counts as "not yet",
-/// unless its error is [`Hopeless`].
+/// Polls until the condition holds, and returns how long that took. A check that fails counts as "not yet", unless its error is
+/// [`Hopeless`] or a [`SafetyViolation`].
 ///
 /// # Errors
-/// When an error is hopeless, or when `limit` is over; the message has the error of the last check, if it failed.
+/// One of those two errors, or a timeout after `limit`, which includes the error of the last check.
 pub fn poll_until(limit: Duration, mut condition: impl FnMut() -> Result<bool>) -> Result<Duration> {
     let start = Instant::now();
     loop {
-        let look = condition();
-        if let Ok(true) = look {
-            return Ok(start.elapsed());
-        }
-        if start.elapsed() > limit || matches!(&look, Err(error) if error.is::<Hopeless>()) {
-            let last =
-                look.err().map(|error| format!("; the last look failed: {error:#}")).unwrap_or_default();
-            return Err(anyhow!("not within {:?}{last}", start.elapsed().min(limit)));
+        match condition() {
+            Ok(true) => return Ok(start.elapsed()),
+            Err(error) if error.is::<Hopeless>() || error.is::<SafetyViolation>() => return Err(error),
+            _ if start.elapsed() <= limit => {}
+            Ok(false) => bail!("timed out after {limit:?}"),
+            Err(error) => bail!("timed out after {limit:?}; the last check failed: {error:#}"),
         }
         thread::sleep((start.elapsed() / 20).clamp(STEP, STEP_MAX));
     }
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn gives_up_and_says_how_the_last_look_failed() {
-        let error = poll_until(Duration::ZERO, || Err(anyhow!("no such thing"))).unwrap_err();
+        let error = poll_until(Duration::ZERO, || Err(anyhow::anyhow!("no such thing"))).unwrap_err();
         assert!(error.to_string().contains("no such thing"), "{error}");
     }
 
@@ -74,5 +74,12 @@ mod tests {
         };
         assert!(poll_until(Duration::from_secs(600), look).is_err());
         assert_eq!(looks, 1);
+    }
+
+    #[test]
+    fn safety_violation_is_not_polled_again() {
+        let mut results = [Err(SafetyViolation::record("duplicate".to_owned()).into()), Ok(true)].into_iter();
+        let error = poll_until(Duration::from_secs(600), || results.next().unwrap()).unwrap_err();
+        assert!(error.is::<SafetyViolation>(), "{error}");
     }
 }

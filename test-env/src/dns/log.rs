@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
+use crate::ensure_on_time;
+use crate::failure::SafetyViolation;
+
 /// One answer to one query.
 #[derive(Clone, Debug)]
 pub struct Answer {
@@ -116,25 +119,17 @@ impl Log {
     /// # Errors
     /// With the queries that were lost, doubled or wrong.
     pub fn ensure_once(&self, what: &str) -> Result<()> {
-        let wrong = [
-            (
-                "lost a query, served at last by",
-                self.losers().iter().map(|loser| format!("{loser:?}")).collect(),
-            ),
-            ("answered twice", self.duplicates()),
-            ("errors", self.errors()),
-        ];
-        for (how, cases) in wrong {
-            let some = cases.iter().take(10).cloned().collect::<Vec<_>>().join("\n  ");
-            ensure!(
-                cases.is_empty(),
-                "{what}: {}: {} of {} queries:\n  {some}{}",
-                how,
-                cases.len(),
-                self.queries(),
-                self.drops
-            );
-        }
+        // Safety comes first, because loss may be retried.
+        self.ensure_never_twice(what)?;
+        let losers: Vec<String> = self.losers().iter().map(|loser| format!("{loser:?}")).collect();
+        ensure_on_time!(
+            losers.is_empty(),
+            "{what}: {} of {} queries were lost. The clients, and the host that answered each last:{}{}",
+            self.lost(),
+            self.queries(),
+            examples(&losers),
+            self.drops
+        );
         Ok(())
     }
 
@@ -144,8 +139,12 @@ impl Log {
     /// With the queries.
     pub fn ensure_never_twice(&self, what: &str) -> Result<()> {
         let (twice, errors) = (self.duplicates(), self.errors());
-        ensure!(twice.is_empty(), "{what}: {} answered twice:\n  {}", twice.len(), twice.join("\n  "));
-        ensure!(errors.is_empty(), "{what}: {}", errors.join("\n  "));
+        if !twice.is_empty() {
+            let message =
+                format!("{what}: {} queries got duplicate replies:{}", twice.len(), examples(&twice));
+            return Err(SafetyViolation::record(message).into());
+        }
+        ensure!(errors.is_empty(), "{what}: {} errors:{}{}", errors.len(), examples(&errors), self.drops);
         Ok(())
     }
 
@@ -234,6 +233,11 @@ impl Log {
     fn each_query(&self) -> impl Iterator<Item = &QueryLog> {
         self.clients.iter().flat_map(|client| &client.queries)
     }
+}
+
+/// Formats the first few cases, each on its own line.
+fn examples(cases: &[String]) -> String {
+    cases.iter().take(10).map(|case| format!("\n  {case}")).collect()
 }
 
 #[cfg(test)]

@@ -64,7 +64,7 @@ impl Counts {
     /// # Errors
     /// When some answers had an error code.
     pub fn per_second(&self) -> Result<f64> {
-        ensure!(self.good == self.completed, "some answers were no answers: {self}");
+        ensure!(self.good == self.completed, "some replies had an error code: {self}");
         Ok(self.completed as f64 / self.span.as_secs_f64())
     }
 }
@@ -77,7 +77,7 @@ impl fmt::Display for Counts {
             "{sent} queries in {:.1} s, {completed} answered, {lost} lost, ",
             self.span.as_secs_f64()
         )?;
-        write!(out, "{interrupted} under way at the end, slowest {:.1} ms", self.slowest.as_secs_f64() * 1e3)
+        write!(out, "{interrupted} in flight at the end, slowest {:.1} ms", self.slowest.as_secs_f64() * 1e3)
     }
 }
 

@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, anyhow};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use super::log::Log;
 use super::tcp;
 use super::udp::Fleet;
 use crate::drops::Drops;
-use crate::machine::Disturbance;
+use crate::machine::{Disturbance, log_retry};
 use crate::netns::Netns;
 use crate::topology::{addr, client_v4, client_v6};
 
@@ -74,7 +74,7 @@ impl Prober {
         loop {
             let (disturbance, before) = (Disturbance::watch()?, Drops::count(&self.netns)?);
             let mut log = round()?;
-            let disturbance = disturbance.told()?;
+            let disturbance = disturbance.finish()?;
             if log.lost() == 0 {
                 return Ok(log);
             }
@@ -82,11 +82,7 @@ impl Prober {
             match disturbance {
                 Some(what) if repeats < REPEATS && log.duplicates().is_empty() && log.errors().is_empty() => {
                     repeats += 1;
-                    eprintln!(
-                        "{what}: all clients ask again; {} queries were lost:{}",
-                        log.lost(),
-                        log.drops
-                    );
+                    log_retry(&what, &format!("{} queries were lost:{}", log.lost(), log.drops))?;
                 }
                 _ => return Ok(log),
             }
@@ -172,7 +168,7 @@ impl Prober {
                 Ok(fleet.into_log())
             })
         };
-        Ok(Watch { stop, thread, started: Instant::now() })
+        Ok(Watch { stop, thread: Some(thread), started: Instant::now() })
     }
 
     fn fleet(&self) -> Result<Fleet> {
@@ -185,7 +181,7 @@ impl Prober {
 #[derive(Debug)]
 pub struct Watch {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Result<Log>>,
+    thread: Option<JoinHandle<Result<Log>>>,
     started: Instant,
 }
 
@@ -201,9 +197,23 @@ impl Watch {
     ///
     /// # Errors
     /// When the clients' thread failed.
-    pub fn stop(self) -> Result<Log> {
+    pub fn stop(mut self) -> Result<Log> {
+        self.join()
+    }
+
+    fn join(&mut self) -> Result<Log> {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().map_err(|_| anyhow!("the clients' thread panicked"))?
+        let thread = self.thread.take().context("the clients were already stopped")?;
+        thread.join().map_err(|_| anyhow!("the clients' thread panicked"))?
+    }
+}
+
+impl Drop for Watch {
+    /// A test that fails early never checks its watch. Checking here records any duplicate, which prevents a retry.
+    fn drop(&mut self) {
+        if let Ok(log) = self.join() {
+            let _ = log.ensure_never_twice("before the test ended");
+        }
     }
 }
 

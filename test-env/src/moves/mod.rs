@@ -136,10 +136,10 @@ impl fmt::Display for Move {
             Self::Restart(host) | Self::Upgrade(host) | Self::Crash(host) => write!(out, "{kind} h{host}"),
             Self::Weight(host, weight) => write!(out, "{kind} h{host} {weight}"),
             Self::Reload(Change::Weight(host, weight)) => write!(out, "{kind}, h{host} has weight {weight}"),
-            Self::Reload(Change::MoreVips(true)) => write!(out, "{kind}, two more addresses"),
-            Self::Reload(Change::MoreVips(false)) => write!(out, "{kind}, two addresses fewer"),
+            Self::Reload(Change::MoreVips(true)) => write!(out, "{kind}, two VIPs added"),
+            Self::Reload(Change::MoreVips(false)) => write!(out, "{kind}, two VIPs removed"),
             Self::Reload(Change::Remove(host)) => write!(out, "{kind}, without h{host}"),
-            Self::Reload(Change::Add(host)) => write!(out, "{kind}, h{host} is a member"),
+            Self::Reload(Change::Add(host)) => write!(out, "{kind}, h{host} added"),
         }
     }
 }

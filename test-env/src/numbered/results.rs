@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
+use crate::failure::SafetyViolation;
+
 /// One answer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Answer {
@@ -132,14 +134,12 @@ impl Results {
     pub fn ensure_never_twice(&self, what: &str) -> Result<()> {
         let twice = self.twice();
         let some: Vec<String> = twice.iter().take(10).map(ToString::to_string).collect();
-        ensure!(
-            twice.is_empty(),
-            "{what}: {} of {} numbers answered twice:\n  {}",
-            twice.len(),
-            self.sent(),
-            some.join("\n  ")
-        );
-        ensure!(self.strange == 0, "{what}: {} answers to numbers nobody sent", self.strange);
+        if !twice.is_empty() {
+            let (count, sent, some) = (twice.len(), self.sent(), some.join("\n  "));
+            let message = format!("{what}: {count} of {sent} queries got duplicate replies:\n  {some}");
+            return Err(SafetyViolation::record(message).into());
+        }
+        ensure!(self.strange == 0, "{what}: {} replies match no query", self.strange);
         Ok(())
     }
 

@@ -14,7 +14,7 @@ use crate::tcp::{Crowd, How, Load, Seen};
 use crate::wait::poll_until;
 
 const CONNECTIONS: usize = 60;
-/// Time without an answer after which a connection stands still.
+/// Time without an answer after which a connection is stalled.
 const STANDS: Duration = Duration::from_secs(20);
 /// Time after which servers have begun to end their connections.
 const CUT: Duration = Duration::from_millis(500);
@@ -28,7 +28,7 @@ pub(super) struct Connections<'a> {
     opened: usize,
     of_dead: usize,
     broken: usize,
-    /// Connections that broke while the machine did not let an agent run.
+    /// Connections of hosts whose lease expired because the machine stalled.
     starved: usize,
 }
 
@@ -58,14 +58,21 @@ impl<'a> Connections<'a> {
         self.excused.extend(all);
     }
 
-    /// Connections that have broken since the last call, as a sentence, if there are any.
-    pub(super) fn broken(&mut self, starved: bool) -> Option<String> {
+    /// Allows the connections of this host to break, because its lease expired and the others have taken its slices.
+    pub(super) fn excuse_starved(&mut self, host: u8) {
+        for one in self.all().iter().filter(|one| one.host == Some(host)) {
+            self.starved += usize::from(self.excused.insert(one.client));
+        }
+    }
+
+    /// Describes the connections that have broken since the last call, if there are any.
+    pub(super) fn broken(&mut self) -> Option<String> {
         let is_broken = |one: &Seen| one.ended.as_ref().is_some_and(|ended| ended.how != How::Closed);
         let all = self.all();
         let broken: Vec<&Seen> =
             all.iter().filter(|one| is_broken(one) && !self.excused.contains(&one.client)).collect();
         self.excused.extend(broken.iter().map(|one| one.client));
-        *(if starved { &mut self.starved } else { &mut self.broken }) += broken.len();
+        self.broken += broken.len();
         Some(format!("{} connections broken, the first: {}", broken.len(), broken.first()?))
     }
 
@@ -74,7 +81,7 @@ impl<'a> Connections<'a> {
         let stands =
             |one: &Seen| one.ended.is_none() && one.waits > STANDS && !self.excused.contains(&one.client);
         let mended = poll_until(PATIENCE, || Ok(!self.all().iter().any(stands)));
-        mended.map(drop).context("a connection stands still")
+        mended.map(drop).context("a connection is stalled")
     }
 
     /// Ends all connections in order, and also those that a dead host's server still has: its clients have ended them, but could
@@ -102,9 +109,9 @@ impl<'a> Connections<'a> {
 impl fmt::Display for Connections<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { opened, of_dead, broken, starved, .. } = self;
-        write!(out, "{opened} connections, {of_dead} of dead hosts, {broken} others broken")?;
+        write!(out, "{opened} connections, {of_dead} on failed hosts, {broken} others broken")?;
         if *starved > 0 {
-            write!(out, " ({starved} more while an agent was not let run)")?;
+            write!(out, " ({starved} were on hosts whose lease expired)")?;
         }
         Ok(())
     }

@@ -46,11 +46,11 @@ impl Event {
     pub(super) fn kind(self) -> String {
         match self {
             Self::Move(what) => what.kind().to_string(),
-            Self::Death { power: true, .. } => "power cut".into(),
-            Self::Death { power: false, .. } => "killed, back later".into(),
-            Self::Pause(_) => "stopped for a moment".into(),
+            Self::Death { power: true, .. } => "power failure".into(),
+            Self::Death { power: false, .. } => "crash".into(),
+            Self::Pause(_) => "pause".into(),
             Self::Flood => "flood".into(),
-            Self::Questions => "questions".into(),
+            Self::Questions => "status queries".into(),
         }
     }
 }
@@ -177,7 +177,7 @@ fn refuses_a_broken_definition(host: &Host) -> Result<()> {
     fs::write(&file, "cluster: [lab\n")?;
     let refused = host.onemac(&["reload"]);
     fs::write(&file, good)?;
-    ensure!(refused?.code != 0, "{} took a broken definition", host.name());
+    ensure!(refused?.code != 0, "{} accepted an invalid configuration", host.name());
     Ok(())
 }
 

@@ -130,6 +130,7 @@ impl<'a> Soak<'a> {
             Err(error) => {
                 let starved = self.agents_starved()?;
                 self.judge(format!("{error:#}"), starved);
+                self.judge_connections("after an error");
                 self.stop_clients()?;
                 self.start_over()
             }
@@ -181,7 +182,7 @@ impl<'a> Soak<'a> {
     /// Records a failure; while the machine kept agents from running, it only prints the problem.
     fn judge(&mut self, what: String, starved: bool) {
         if starved {
-            say!("{:5.1} while agents were not let run: {what}", self.minutes());
+            say!("{:5.1} ignored, because the machine stalled an agent: {what}", self.minutes());
         } else {
             self.fail(what);
         }
@@ -191,9 +192,13 @@ impl<'a> Soak<'a> {
     /// the machine can cause that.
     fn agents_starved(&mut self) -> Result<bool> {
         let mut signs = Signs::default();
-        for (host, read) in self.lab.hosts().iter().zip(&mut self.logged) {
+        for (number, (host, read)) in (1..).zip(self.lab.hosts().iter().zip(&mut self.logged)) {
             let before = std::mem::replace(read, log_length(host)?);
+            let seen = signs.lapses + signs.stalls;
             logged_since(host, before)?.iter().for_each(|line| signs.note(line));
+            if signs.lapses + signs.stalls > seen {
+                self.connections.excuse_starved(number);
+            }
         }
         self.signs.lapses += signs.lapses;
         self.signs.stalls += signs.stalls;
@@ -225,12 +230,12 @@ impl<'a> Soak<'a> {
         *self.done.entry(event.kind()).or_default() += 1;
         let made = self.carry_out(event).and_then(|()| self.wait_served());
         let starved = self.agents_starved()?;
+        self.judge_connections(&name);
         if let Err(error) = made {
             self.judge(format!("{name}: {error:#}"), starved);
             self.start_over()?;
             return self.open_connections();
         }
-        self.judge_connections(&name, starved);
         if event.is_death() {
             // The dead host's clients are gone, and new ones come.
             self.close_connections(&name)?;
@@ -246,16 +251,17 @@ impl<'a> Soak<'a> {
         self.lab.wait_until("every client is served", SERVED, served).map(drop)
     }
 
-    fn judge_connections(&mut self, what: &str, starved: bool) {
-        if let Some(told) = self.connections.broken(starved) {
-            self.judge(format!("{what}: {told}"), starved);
+    /// A connection that breaks on a host that kept its lease is always a failure.
+    fn judge_connections(&mut self, what: &str) {
+        if let Some(broken) = self.connections.broken() {
+            self.fail(format!("{what}: {broken}"));
         }
     }
 
     fn close_connections(&mut self, what: &str) -> Result<()> {
         let mended = self.connections.wait_mended();
         let starved = self.agents_starved()?;
-        self.judge_connections(what, starved);
+        self.judge_connections(what);
         if let Err(error) = mended.and_then(|()| self.connections.close()) {
             self.judge(format!("{what}: {error:#}"), starved);
         }
@@ -312,8 +318,8 @@ impl<'a> Soak<'a> {
         }
         let Numbers { sent, lost, twice } = self.numbers;
         say!(
-            "      {sent} numbers sent, {lost} lost, {twice} answered twice; {}; {} leases lapsed, {} stalls; {:.1} % of a \
-             processor",
+            "      {sent} queries sent, {lost} lost, {twice} duplicate replies; {}; {} leases expired, {} stalls; {:.1} % \
+             of a CPU",
             self.connections,
             self.signs.lapses,
             self.signs.stalls,

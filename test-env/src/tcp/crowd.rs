@@ -14,6 +14,7 @@ use super::PORT;
 use super::connection::{Connection, Seen};
 use super::report::Report;
 use super::socket::make_room;
+use crate::failure::SafetyViolation;
 use crate::lab::Lab;
 use crate::netns::Netns;
 use crate::numbered::{BEFORE_AGENTS, be_urgent};
@@ -232,8 +233,13 @@ impl Crowd {
 }
 
 impl Drop for Crowd {
+    /// A test that fails early never checks its connections. Recording the broken ones here prevents a retry.
     fn drop(&mut self) {
         self.stop();
+        let report = self.report();
+        if report.lost() > 0 {
+            SafetyViolation::record(format!("connections were broken: {report}"));
+        }
     }
 }
 

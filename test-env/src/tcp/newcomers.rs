@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use super::PORT;
 use super::socket::{self, make_room};
+use crate::ensure_on_time;
 use crate::netns::Netns;
 use crate::numbered::{BEFORE_AGENTS, be_urgent};
 use crate::topology::{addr, client_v4};
@@ -94,7 +95,7 @@ impl fmt::Display for Newcomer {
             }
             match self.retransmitted[phase as usize] {
                 0 => {}
-                count => write!(out, " ({count} sent again)")?,
+                count => write!(out, " ({count} retransmitted)")?,
             }
         }
         match &self.failure {
@@ -154,7 +155,7 @@ impl Arrivals {
     /// # Errors
     /// With the counts and some examples.
     pub fn ensure_served(&self, when: &str) -> Result<()> {
-        ensure!(self.failed() == 0, "{when}: newcomers were turned away: {self}");
+        ensure!(self.failed() == 0, "{when}: new connections failed: {self}");
         Ok(())
     }
 
@@ -164,7 +165,7 @@ impl Arrivals {
     /// With the counts and some examples.
     pub fn ensure_at_once(&self, when: &str) -> Result<()> {
         self.ensure_served(when)?;
-        ensure!(self.waited() == 0, "{when}: newcomers had to wait: {self}");
+        ensure_on_time!(self.waited() == 0, "{when}: new connections needed retransmissions: {self}");
         Ok(())
     }
 }
@@ -172,10 +173,10 @@ impl Arrivals {
 impl fmt::Display for Arrivals {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = |phase| self.slowest(phase).as_secs_f64() * 1e3;
-        write!(out, "{} newcomers, {} failed; ", self.0.len(), self.failed())?;
+        write!(out, "{} new connections, {} failed; ", self.0.len(), self.failed())?;
         for (phase, name) in [(Phase::Connect, "connect"), (Phase::Echo, "echo"), (Phase::End, "end")] {
             let count = self.retransmitted(phase);
-            write!(out, "{name}: {count} sent something again, slowest {:.1} ms; ", ms(phase))?;
+            write!(out, "{name}: {count} retransmitted, slowest {:.1} ms; ", ms(phase))?;
         }
         out.write_str("by host:")?;
         for (host, count) in self.by_host() {

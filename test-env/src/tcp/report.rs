@@ -98,7 +98,7 @@ impl fmt::Display for Report {
         )?;
         write!(out, "{garbled} garbled, {error} other errors; longest gap {gap:.3} s; ")?;
         write!(out, "{} of {} bytes answered, ", self.answered, self.sent)?;
-        write!(out, "{} segments sent again; by host:", self.retransmitted)?;
+        write!(out, "{} segments retransmitted; by host:", self.retransmitted)?;
         for (host, count) in &self.by_host {
             write!(out, " h{host} {count}")?;
         }

@@ -82,7 +82,7 @@ impl fmt::Display for Row {
 
 /// The heads of the columns of a [`Row`].
 pub const HEADS: &str =
-    "move                             took ms broken  gap ms    new failed waited  connect    echo";
+    "operation                        took ms broken  gap ms    new failed resent  connect    echo";
 
 /// Makes the moves of a script in a new cluster by this plan under this traffic, and calls `look` with the effects of each.
 ///
@@ -176,9 +176,9 @@ impl Death {
     pub fn ensure_told(&self, late: usize) -> Result<()> {
         ensure!(self.had > 0, "the host had no connections: {self}");
         ensure!(self.others_broken == 0, "connections of other hosts were broken: {self}");
-        ensure!(self.reset == self.had, "not every client was told: {self}");
-        ensure!(self.told_late <= late, "{} clients were told late: {self}", self.told_late);
-        self.newcomers.ensure_served("after a death")
+        ensure!(self.reset == self.had, "not every client got a reset: {self}");
+        ensure!(self.told_late <= late, "{} clients got their reset late: {self}", self.told_late);
+        self.newcomers.ensure_served("after the failover")
     }
 }
 
@@ -190,14 +190,14 @@ impl fmt::Display for Death {
         let [healed, told, after_death] = seconds;
         write!(
             out,
-            "{reset} of {had} connections of the dead host reset ({entangled} of clients that had another one \
-             elsewhere), {others_broken} of others broken; "
+            "{reset} of {had} connections of the failed host were reset ({entangled} of clients that had another one \
+             elsewhere), {others_broken} on other hosts broke; "
         )?;
         write!(
             out,
-            "healed after {healed:.2} s; slowest reset {told:.3} s after the first packet since then, "
+            "failover took {healed:.2} s; slowest reset {told:.3} s after the first packet since then, "
         )?;
-        write!(out, "{after_death:.2} s after the death; newcomers after healing: {}", self.newcomers)
+        write!(out, "{after_death:.2} s after the failure; afterwards: {}", self.newcomers)
     }
 }
 
@@ -225,7 +225,7 @@ pub fn death(plan: &Plan, before: &[Move], traffic: Traffic) -> Result<Death> {
     lab.wait_settled()?;
     let healed = Instant::now();
     let of_victim = || all().filter(|one| one.host == Some(VICTIM));
-    lab.wait_until("every client of the dead host is told", MEND, || {
+    lab.wait_until("every client of the failed host has got a reset", MEND, || {
         Ok(of_victim().all(|one| one.ended.is_some()))
     })?;
     // A restarted agent no longer has what it learned about other hosts' connections.
@@ -237,7 +237,7 @@ pub fn death(plan: &Plan, before: &[Move], traffic: Traffic) -> Result<Death> {
     // By now, connections of other hosts show whether they were disturbed.
     sleep(CALM);
     for crowd in &crowds {
-        let _ = crowd.wait_unbroken("after a death", MEND);
+        let _ = crowd.wait_unbroken("after the failover", MEND);
     }
     let victims: Vec<_> = of_victim().filter_map(|one| one.ended).collect();
     let resets = || victims.iter().filter(|ended| ended.how == How::Reset);

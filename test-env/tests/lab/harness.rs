@@ -1,12 +1,22 @@
-//! The lab itself: it works without any agent, and leaves nothing behind.
+//! Tests of the lab itself: it works without an agent, leaves nothing behind, and never retries a safety failure.
 
+use std::cell::Cell;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
+use std::{env, fs};
 
-use anyhow::Result;
-use onemac_test_env::{Capture, Lab, Plan, addr, client_v4, client_v6, fetch_tcp, ping_all};
+use anyhow::{Context, Result, bail, ensure};
+use onemac_test_env::dns::Prober;
+use onemac_test_env::machine::{RETRY_LOG, undisturbed};
+use onemac_test_env::{
+    Capture, Lab, LossOrDelay, Plan, SafetyViolation, addr, client_v4, client_v6, fetch_tcp, ping_all, run,
+};
 
 const PATIENCE: Duration = Duration::from_secs(60);
+/// Set in the child process that runs the test body.
+const CHILD: &str = "ONEMAC_RETRY_TEST_CHILD";
+const INTERVAL: Duration = Duration::from_millis(50);
 
 #[test]
 #[ignore = "needs root"]
@@ -56,7 +66,7 @@ fn nothing_stays() -> Result<()> {
     let (prefix, dir) = (lab.prefix().to_owned(), lab.dir().to_owned());
     assert!(dir.exists() && Path::new(&format!("/run/netns/{prefix}h1")).exists());
     drop(lab);
-    let left: Vec<_> = std::fs::read_dir("/run/netns")?
+    let left: Vec<_> = fs::read_dir("/run/netns")?
         .flatten()
         .filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix))
         .collect();
@@ -80,4 +90,99 @@ fn a_host_that_lost_its_power_comes_back_blank() -> Result<()> {
         Ok(ping_all(lab.clients(), &[client], host.v4().into(), Duration::from_millis(300))?[&client] == 1)
     })?;
     Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn duplicate_reply_fails_during_a_stall() -> Result<()> {
+    expect_retries(0, || {
+        let lab = start_lab()?;
+        // Every other query is lost as well, which on its own would allow a retry.
+        inject(&lab, "udp dport 53 numgen inc mod 2 == 0 drop; udp dport 53 dup to h1")?;
+        let prober = Prober::new(lab.clients(), 5, 0);
+        let checked = undisturbed(|| {
+            let watch = prober.watch(INTERVAL)?;
+            stall()?;
+            watch.stop()?.ensure_once("with duplicates")
+        });
+        let unchecked = undisturbed::<()>(|| {
+            let _watch = prober.watch(INTERVAL)?;
+            stall()?;
+            Err(LossOrDelay("a lease expired before the test checked for duplicates".into()).into())
+        });
+        for result in [checked, unchecked] {
+            let error = result.err().context("the duplicates went unnoticed")?;
+            ensure!(error.is::<SafetyViolation>(), "{error:#}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn loss_during_a_stall_is_retried_and_counted() -> Result<()> {
+    expect_retries(1, || {
+        let lab = start_lab()?;
+        inject(&lab, "udp dport 53 numgen inc mod 2 == 0 drop")?;
+        let first = Cell::new(true);
+        undisturbed(|| {
+            if !first.replace(false) {
+                return Ok(());
+            }
+            let watch = Prober::new(lab.clients(), 5, 0).watch(INTERVAL)?;
+            stall()?;
+            watch.stop()?.ensure_once("with loss")
+        })
+    })
+}
+
+#[test]
+fn other_errors_are_not_retried_during_a_stall() -> Result<()> {
+    expect_retries(0, || {
+        let result = undisturbed::<()>(|| {
+            stall()?;
+            bail!("two hosts own the same slice")
+        });
+        ensure!(result.is_err_and(|error| error.to_string().contains("two hosts")));
+        Ok(())
+    })
+}
+
+/// Runs `body` in a child process, because [`stall`] would stop the other tests in this one, and counts its retries.
+fn expect_retries(expected: usize, body: impl FnOnce() -> Result<()>) -> Result<()> {
+    if env::var_os(CHILD).is_some() {
+        return body();
+    }
+    let test = std::thread::current().name().context("the test's thread has no name")?.to_owned();
+    let log = env::temp_dir().join(format!("onemac-retries-{}-{test}", std::process::id()));
+    fs::write(&log, "")?;
+    let mut child = Command::new(env::current_exe()?);
+    let output =
+        child.args(["--exact", "--include-ignored", &test]).env(CHILD, "1").env(RETRY_LOG, &log).output()?;
+    let retries = fs::read_to_string(&log)?;
+    fs::remove_file(&log)?;
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    ensure!(output.status.success() && text.contains("1 passed"), "{text}");
+    ensure!(retries.lines().count() == expected, "expected {expected} retries, got:\n{retries}");
+    Ok(())
+}
+
+/// Starts one host, and returns when its VIP answers.
+fn start_lab() -> Result<Lab> {
+    let lab = Lab::start(&Plan::hosts(1).lease("10s"))?;
+    ensure!(Prober::new(lab.clients(), 5, 0).udp()?.unserved().is_empty(), "the VIP does not answer");
+    Ok(lab)
+}
+
+/// Applies nftables rules to the frames that the router sends into the switch.
+fn inject(lab: &Lab, rules: &str) -> Result<()> {
+    let table = format!(
+        "table netdev inject {{ chain in {{ type filter hook ingress device router priority 0; {rules}; }}; }}"
+    );
+    lab.switch().netns().run("nft", &[&table]).map(drop)
+}
+
+/// Stops this whole process for a second, including the threads that measure stalls. Clients run before and after.
+fn stall() -> Result<()> {
+    run("sh", &["-c", "sleep 1; kill -STOP $PPID; sleep 1; kill -CONT $PPID; sleep 0.5"]).map(drop)
 }
