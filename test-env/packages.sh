@@ -32,6 +32,20 @@ compile() {
     cargo build $quiet "$@" >&2
 }
 
+# run_lab SUBCOMMAND ARGUMENT...
+# Installs LAB_PACKAGES, builds onemac and onemac-lab, and replaces this script with the subcommand. Uses the release
+# build, as the package does, unless DEBUG is set.
+run_lab() {
+    local profile=release dir=release
+    [ -z "${DEBUG-}" ] || profile=dev dir=debug
+    options "${@:2}"
+    need_root
+    need_packages "${BUILD_PACKAGES[@]}" "${LAB_PACKAGES[@]}"
+    need_cargo
+    compile --profile "$profile" -p onemac -p onemac-test-env --bin onemac --bin onemac-lab
+    PATH=$(declared_path "${LAB_PACKAGES[@]}") exec "${CARGO_TARGET_DIR:-target}/$dir/onemac-lab" "$@"
+}
+
 # need_packages PACKAGE...
 need_packages() {
     local package missing=()
@@ -123,6 +137,7 @@ bare_debian() {
     made=$(mktemp)
     settings >"$made"
     mapfile -t from < <(sources)
+    # shellcheck disable=SC2016 # $1 is an argument of the hook
     mmdebstrap --quiet --mode=root --variant=minbase "$@" \
         --setup-hook="mkdir -p \"\$1/etc/apt/apt.conf.d\" && cp '$made' \"\$1/etc/apt/apt.conf.d/90as-outside\"" \
         --setup-hook='[ ! -d /etc/apt/auth.conf.d ] || cp -a /etc/apt/auth.conf.d "$1/etc/apt/"' \
@@ -143,7 +158,7 @@ declared_path() {
     # Links of /etc/alternatives are nobody's: they count if they point at one of these.
     programs=$(
         dpkg-query --listfiles "${packages[@]}" | grep -E '^(/usr)?/s?bin/[^/]+$' | sort -u
-        for link in $(find /usr/bin /usr/sbin -maxdepth 1 -lname '/etc/alternatives/*'); do
+        find /usr/bin /usr/sbin -maxdepth 1 -lname '/etc/alternatives/*' | while read -r link; do
             echo "$link -> $(readlink "$(readlink "$link")")"
         done
     )
@@ -168,11 +183,12 @@ LAB_PACKAGES=(coreutils util-linux mount iproute2 nftables knot knot-dnsutils)
 # systemd: systemd-analyze; procps: sysctl, which ufw runs; dbus-daemon: the bus of a firewalld; bind9-utils:
 # dnssec-signzone; clang: builds the XDP program; prometheus: promtool; openvswitch-common: ovsdb-server, ovs-ofctl;
 # tmux and chromium-headless-shell: what `onemac top` and the page show.
+# shellcheck disable=SC2034 # used by test-env/test
 TEST_PACKAGES=(
-    clang
+    clang hostname
     conntrack iptables iputils-ping dnsperf systemd ufw procps firewalld dbus-daemon openssl curl
     nsd bind9 bind9-utils pdns-server pdns-backend-bind unbound nginx postfix rsyslog wireguard-tools wireguard-go
-    ipvsadm bird2 prometheus
+    ipvsadm keepalived bird2 prometheus
     openvswitch-switch openvswitch-common ethtool
     tmux chromium-headless-shell
     python3 python3-minimal vsftpd lftp tftpd-hpa tftp-hpa memcached openvpn coturn postgresql

@@ -17,13 +17,13 @@ pub fn binary() -> Result<PathBuf> {
     };
     ensure!(
         path.is_file(),
-        "no {}: build it (cargo build -p onemac) or name another in ONEMAC_BIN",
+        "{} does not exist. Build it with `cargo build --workspace`, or set ONEMAC_BIN to another binary.",
         path.display()
     );
     Ok(path.canonicalize()?)
 }
 
-/// `target/debug/deps/test-1234` and `target/debug/onemac-demo` both give `target/debug/onemac`.
+/// `target/debug/deps/test-1234` and `target/debug/onemac-lab` both give `target/debug/onemac`.
 fn beside(program: &Path) -> Option<PathBuf> {
     let dir = program.parent()?;
     let dir = if dir.ends_with("deps") { dir.parent()? } else { dir };
@@ -44,7 +44,7 @@ mod tests {
 
     #[test]
     fn finds_the_build_directory() {
-        for program in ["/t/debug/deps/shares-0123", "/t/debug/onemac-demo"] {
+        for program in ["/t/debug/deps/shares-0123", "/t/debug/onemac-lab"] {
             assert_eq!(beside(Path::new(program)), Some(PathBuf::from("/t/debug/onemac")));
         }
     }

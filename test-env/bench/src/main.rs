@@ -29,39 +29,42 @@ use crate::measure::Effort;
 
 /// Command-line arguments.
 #[derive(Parser, Debug)]
-#[command(name = "reject", about = "Nanoseconds per rejected packet, and whether onemac's promises hold")]
+#[command(
+    name = "reject",
+    about = "Measures the nanoseconds per rejected packet and checks them against the targets"
+)]
 struct Args {
-    /// Print the figures as JSON instead of a table.
+    /// Print the results as JSON instead of a table.
     #[arg(long)]
     json: bool,
-    /// Working order only: a few frames, and the ratios are not judged.
+    /// Smoke test: few frames, no targets checked.
     #[arg(long)]
     quick: bool,
-    /// Turns of every contender.
+    /// Rounds per ruleset.
     #[arg(long, default_value_t = 31)]
     rounds: usize,
-    /// Frames that are timed in one turn.
+    /// Frames per round.
     #[arg(long, default_value_t = 100_000)]
     frames: u32,
-    /// Frames that the stack is handed at once, as a driver does with what one poll brings; at most 256.
+    /// Frames passed to the network stack at once, as in one NAPI poll; at most 256.
     #[arg(long, default_value_t = 64)]
     batch: u32,
     /// Transport protocol of the frames.
     #[arg(long, value_enum, default_value = "udp")]
     transport: Transport,
-    /// The core to stay on; the last one unless told.
+    /// CPU to run on (default: the last one).
     #[arg(long)]
     core: Option<usize>,
-    /// Which iptables carries the older recipes: nft (Debian's own) or legacy.
+    /// The iptables variant for the older recipes: nft (Debian's own) or legacy.
     #[arg(long, default_value = "nft", value_parser = ["nft", "legacy"])]
     iptables: String,
     /// Measure the emulation of xt_cluster, as on a kernel that lacks it.
     #[arg(long)]
     emulate_xt_cluster: bool,
-    /// Measure packets that are accepted: the cost of connection tracking. No promises.
+    /// Measure the cost of connection tracking for accepted packets. No targets are checked.
     #[arg(long)]
     accepted: bool,
-    /// Measure onemac's XDP program beside one that only drops.
+    /// Measure onemac's XDP program next to one that only drops.
     #[arg(long, conflicts_with_all = ["accepted", "tries"])]
     xdp: bool,
     /// Also measure this nft file (device "service"; it must let some of 10.0.0.0/8 pass and drop others, or with

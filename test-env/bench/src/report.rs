@@ -63,7 +63,7 @@ pub fn promises(figures: &[Figure]) -> Result<Vec<Promise>> {
     for (one, other) in [(OURS_MANY_SLICES, OURS_FEW_SLICES), (OURS_MANY_VIPS, OURS)] {
         let forth = ratio(find(figures, one)?, find(figures, other)?);
         let measured = forth.max(1.0 / forth);
-        let says = format!("{one} against {other}, the dearer / the cheaper");
+        let says = format!("{one} and {other}, slower / faster");
         promises.push(Promise { says, at_most: MOST_DIFFERENCE, measured });
     }
     for many in [TWO_SERVICES, TWO_SERVICES_REST, MANY_SERVICES, MANY_SERVICES_REST] {
@@ -120,9 +120,9 @@ impl Outcome {
         );
         for promise in &self.promises {
             let verdict = match (self.judged, promise.held()) {
-                (false, _) => "not judged",
-                (true, true) => "held",
-                (true, false) => "BROKEN",
+                (false, _) => "not checked",
+                (true, true) => "ok",
+                (true, false) => "FAILED",
             };
             let Promise { says, at_most, measured } = promise;
             text += &format!("{verdict}: {says}: {measured:.3}, at most {at_most:.3}\n");
@@ -218,7 +218,7 @@ mod tests {
         assert!(of_services(120.0, 405.0, 120.0, 132.0).held());
         assert!(!of_services(120.0, 405.0, 120.0, 133.0).held(), "32 services dearer than 1.1 times one");
         let quick = Outcome { judged: false, ..outcome(200.0, 200.0, 300.0) };
-        assert!(quick.held() && quick.table().contains("not judged"));
+        assert!(quick.held() && quick.table().contains("not checked"));
     }
 
     #[test]

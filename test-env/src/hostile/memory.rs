@@ -146,7 +146,11 @@ impl Swapping {
             // These processes are the first to be killed if that memory runs out too; and they have an ordinary priority,
             // whatever that of the caller is.
             let script = "echo 1000 >/proc/self/oom_score_adj; exec nice -n 20 \"$0\" \"$@\"";
-            command.args(["-c", script]).arg(&program).args([WRITE_MEMORY, &WRITTEN_BY_EACH.to_string()]);
+            command.args(["-c", script]).arg(&program).args([
+                "hostile",
+                WRITE_MEMORY,
+                &WRITTEN_BY_EACH.to_string(),
+            ]);
             Process::start(command, "a writer of memory", &lab.dir().join("writers.log"), false)
         });
         let swapping = Self { _writers: writers.collect::<Result<_>>()?, written: wanted, before };
@@ -195,7 +199,7 @@ impl fmt::Display for SoFar {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             out,
-            "{} MiB written again and again, of {} MiB that the machine has; {} MiB swapped out, {} MiB in; \
+            "{} MiB written repeatedly, of {} MiB that the machine has; {} MiB swapped out, {} MiB in; \
              agents: {} KiB locked, {} KiB swapped out",
             self.written >> 20,
             self.memory >> 20,

@@ -9,8 +9,8 @@ use onemac_test_env::{Lab, Plan, Terminal, poll_until};
 const PATIENCE: Duration = Duration::from_secs(300);
 
 fn bench() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_onemac-hostile"));
-    command.args(["--only", "calm", "--seconds", "5"]);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_onemac-lab"));
+    command.args(["hostile", "--only", "calm", "--seconds", "5"]);
     command
 }
 
@@ -29,6 +29,6 @@ fn a_bench_tells_how_far_it_is_on_a_terminal_alone() -> Result<()> {
     let (results, errors) = (String::from_utf8(ended.stdout)?, String::from_utf8(ended.stderr)?);
     ensure!(results.starts_with("calm, 5 s: ") && !results.contains("measuring"), "{results}");
     // A busy machine may miss the goal.
-    ensure!(errors.is_empty() || errors == "the goal was missed\n", "{errors}");
+    ensure!(errors.is_empty() || errors == "the target was missed\n", "{errors}");
     Ok(())
 }

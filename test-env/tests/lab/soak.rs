@@ -7,9 +7,9 @@ use anyhow::{Result, ensure};
 #[test]
 #[ignore = "needs root"]
 fn nothing_grows_in_a_short_run() -> Result<()> {
-    let ended = Command::new(env!("CARGO_BIN_EXE_onemac-soak")).arg("--quick").output()?;
+    let ended = Command::new(env!("CARGO_BIN_EXE_onemac-lab")).args(["soak", "--quick"]).output()?;
     let [results, errors] = [&ended.stdout, &ended.stderr].map(|text| String::from_utf8_lossy(text));
     ensure!(ended.status.success(), "{results}\n{errors}");
-    ensure!(results.contains("\nnothing grew") && results.contains(" h4 "), "{results}");
+    ensure!(results.contains("\nNo resource leaks") && results.contains(" h4 "), "{results}");
     Ok(())
 }

@@ -1,13 +1,13 @@
 //! A cluster that is upgraded host by host, and downgraded again: long connections, new ones and queries meanwhile, with a drain,
 //! a reload and a death while two releases serve side by side.
 //!
-//! Run by hand through `test-env/upgrade`, which names the programs: `ONEMAC_BIN` and `ONEMAC_NEXT_BIN`.
+//! Run it with `test-env/upgrade`, which names the programs: `ONEMAC_BIN` and `ONEMAC_NEXT_BIN`.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use clap::Parser;
+use clap::Args;
 use onemac_test_env::moves::{Change, Move, Operator, Script};
 use onemac_test_env::numbered::{Clients, Load, Results};
 use onemac_test_env::tcp::Load as Connections;
@@ -15,15 +15,13 @@ use onemac_test_env::tcp::trial::{self, HEADS, Traffic};
 use onemac_test_env::{Lab, Plan};
 use onemac_testkit::{progress, say};
 
-/// Upgrades four hosts one after the other, and back, under connections and queries; prints what each step cost, and fails if a
-/// connection broke, or a query was lost where none may be.
-#[derive(Parser)]
-#[command(name = "test-env/upgrade")]
-struct Options {
-    /// Long connections.
+/// Upgrades four hosts one at a time under load and rolls them back. Fails on broken connections or duplicate replies.
+#[derive(Args)]
+pub struct Options {
+    /// Number of long-lived connections.
     #[arg(long, value_name = "N", default_value_t = 500)]
     connections: usize,
-    /// Queries a second.
+    /// Queries per second.
     #[arg(long, value_name = "N", default_value_t = 2000)]
     queries: u32,
 }
@@ -62,8 +60,7 @@ fn queries(plan: &Plan, script: &Script, per_second: u32) -> Result<(Results, Du
     Ok((clients.stop()?, began.elapsed()))
 }
 
-fn main() -> Result<ExitCode> {
-    let options = Options::parse();
+pub fn run(options: Options) -> Result<ExitCode> {
     let _line = progress::show();
     let (plan, script) = (Plan::hosts(4), script());
     let load = Connections { every: Duration::from_millis(100), ..Connections::of(options.connections) };
@@ -76,22 +73,22 @@ fn main() -> Result<ExitCode> {
         missed.extend(row.ensure_unnoticed().err().map(|error| error.to_string()));
         Ok(())
     })?;
-    say!("in the end: {report}");
+    say!("Final state: {report}");
 
     let death = trial::death(&plan, &[Move::Upgrade(1), Move::Upgrade(3)], traffic)?;
-    say!("\na host of the earlier release dies among both: {death}");
+    say!("\nFailure of a host with the old release in a mixed cluster: {death}");
     missed.extend(death.ensure_told(0).err().map(|error| error.to_string()));
 
     let (results, took) = queries(&plan, &script, options.queries)?;
     say!(
-        "\n{} queries through the same moves in {:.0} s, {} lost",
+        "\n{} queries during the same operations in {:.0} s, {} lost",
         results.sent(),
         took.as_secs_f64(),
         results.lost()
     );
     missed.extend(results.ensure_never_twice("an upgrade").err().map(|error| error.to_string()));
     for goal in &missed {
-        eprintln!("missed: {goal}");
+        eprintln!("Target missed: {goal}");
     }
     Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -1,14 +1,14 @@
 //! Definitions with as many slices as `onemac check` takes, and one with many real servers, beside a usual one:
 //! a start with a host missing, a join, a refused reload and a death.
 //!
-//! Run by hand through `test-env/bench/size`; no test judges a time.
+//! Run it with `test-env/bench/size`.
 
 use std::fs::{self, File};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use clap::Parser;
+use clap::Args;
 use onemac_test_env::numbered::{Clients, Load};
 use onemac_test_env::watch::{Signs, logged_since};
 use onemac_test_env::{Host, Lab, Plan, RealServer};
@@ -52,24 +52,22 @@ struct Figures {
     answered_twice: usize,
 }
 
-/// A usual definition and the largest ones: a start with a host missing, a join, a refused reload and a death. Fails if a host
-/// loses its lease, or a client is answered twice.
-#[derive(Parser)]
-#[command(name = "test-env/bench/size")]
-struct Options {
-    /// Only the usual size.
+/// Tests the largest supported configurations through startup, a join, a rejected reload and a host failure.
+#[derive(Args)]
+pub struct Options {
+    /// Test only a typical configuration.
     #[arg(long)]
     quick: bool,
-    /// Only this size.
+    /// Test only this size.
     #[arg(long, num_args = 3, value_names = ["SERVICES", "SLICES", "SERVERS"], conflicts_with = "quick")]
     only: Option<Vec<u16>>,
-    /// Figures as JSON.
+    /// Print the results as JSON.
     #[arg(long)]
     json: bool,
 }
 
-fn main() -> Result<()> {
-    let Options { quick, only, json } = Options::parse();
+pub fn run(options: Options) -> Result<()> {
+    let Options { quick, only, json } = options;
     let _line = progress::show();
     let sizes = match only.as_deref() {
         Some(&[services, slices, servers]) => {
@@ -88,14 +86,14 @@ fn main() -> Result<()> {
         match json {
             true => say!("{}", serde_json::to_string(&figures)?),
             false => say!(
-                "{services} services of {slices} slices and {servers} real servers: served after {start_ms} ms; longest \
-                 silence at a join {join_ms} ms, at a reload {reload_ms} ms, at a death {death_ms} ms; {leases_lost} leases \
-                 lost, {answered_twice} answered twice"
+                "{services} services with {slices} slices and {servers} real servers: serving after {start_ms} ms; longest \
+                 outage on join {join_ms} ms, on reload {reload_ms} ms, on failover {death_ms} ms; {leases_lost} leases \
+                 expired, {answered_twice} duplicate replies"
             ),
         }
     }
     if missed {
-        bail!("a goal was missed");
+        bail!("a target was missed");
     }
     Ok(())
 }
@@ -161,7 +159,7 @@ fn measure(size: Size) -> Result<Figures> {
     let results = clients.stop()?;
     let logs = lab.hosts().iter().map(|host| logged_since(host, 0)).collect::<Result<Vec<_>>>()?;
     let accused = logs.iter().flatten().find(|line| line.contains("it accepts no connection"));
-    ensure!(accused.is_none(), "a healthy server was taken for ill: {accused:?}");
+    ensure!(accused.is_none(), "a healthy server was reported as unhealthy: {accused:?}");
     let silence = |(from, to)| {
         results.longest_silence(from, to).map(|silence| silence.length.as_millis()).context("no clients")
     };

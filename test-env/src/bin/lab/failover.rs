@@ -1,13 +1,13 @@
 //! Costs of the death of one of two directors: connections that break, and the time without an answer. The same is measured with
 //! keepalived.
 //!
-//! Run by hand through `test-env/bench/failover`; no test judges a time.
+//! Run it with `test-env/bench/failover`.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use clap::{Parser, ValueEnum};
+use clap::{Args, ValueEnum};
 use onemac_test_env::keepalived::{Behind, Keepalived, Way};
 use onemac_test_env::numbered::{self, Clients, Responder};
 use onemac_test_env::tcp::{Crowd, EchoServer, Load};
@@ -110,30 +110,29 @@ struct Cut {
     waited_ms: u128,
 }
 
-/// Two directors, one of which loses its power, by onemac and by keepalived; only `snat` may lose connections.
-#[derive(Parser)]
-#[command(name = "test-env/bench/failover")]
-struct Options {
-    /// Power cuts of each kind.
+/// Cuts the power of one of two directors, and compares broken connections and outage time between onemac and keepalived.
+#[derive(Args)]
+pub struct Options {
+    /// Power failures per setup.
     #[arg(long, default_value_t = 3, default_value_if("quick", "true", "1"))]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     runs: u16,
-    /// Connections that last.
+    /// Number of long-lived connections.
     #[arg(long, value_name = "N", default_value_t = 500, default_value_if("quick", "true", "60"))]
     connections: usize,
-    /// Engine that forwards packets on the directors; keepalived's use the same.
+    /// Forwarding engine, for both onemac and keepalived.
     #[arg(long, value_enum, default_value = "nft")]
     engine: Engine,
-    /// Only rows whose beginning contains this, such as "direct" or "keepalived".
+    /// Run only the setups whose name contains this text, such as "direct" or "keepalived".
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
-    /// One cut of each kind with 60 connections, nothing judged.
+    /// Smoke test: one power failure per setup, 60 connections, no targets checked.
     #[arg(long)]
     quick: bool,
-    /// In the last two seconds before the cut, servers are weighed, drained, added and removed, and one dies; not with keepalived.
+    /// Reweight, drain, add, remove and fail real servers just before the power failure (onemac only).
     #[arg(long)]
     changes: bool,
-    /// Figures as JSON.
+    /// Print the results as JSON.
     #[arg(long)]
     json: bool,
 }
@@ -145,25 +144,26 @@ impl Options {
     }
 }
 
-fn main() -> Result<()> {
-    let options = Options::parse();
+pub fn run(options: Options) -> Result<()> {
     if options.engine == Engine::Ipvs && !std::fs::exists("/proc/net/ip_vs")? {
-        bail!("this kernel has no IPVS; in the virtual machine: test-env/vm -- test-env/vm.d/failover");
+        bail!(
+            "this kernel has no IPVS. Run the benchmark in the virtual machine: test-env/vm -- test-env/vm.d/failover"
+        );
     }
     let _line = progress::show();
     if !options.json {
         say!(
-            "two directors, {} real servers, {} connections; one director loses its power: medians of {}, worst \
+            "Two directors, {} real servers, {} connections. One director loses power. Median of {} runs, worst \
              in brackets\n{:<21}{:<36}{:>14}{:>16}{:>20}{:>22}",
             options.defined(),
             options.connections,
             options.runs,
             "",
             "",
-            "lost",
-            "noticed by",
+            "broken",
+            "clients hit",
             "outage",
-            "connections wait"
+            "connection stall"
         );
     }
     let mut missed = Vec::new();
@@ -204,7 +204,7 @@ impl Directors {
             Self::Onemac { heartbeat, lease, scheduler, .. } => {
                 format!("onemac, {scheduler}, {heartbeat} ms, lease {lease} ms")
             }
-            Self::Keepalived(adverts) => format!("keepalived, adverts of {adverts} ms"),
+            Self::Keepalived(adverts) => format!("keepalived, adverts every {adverts} ms"),
         }
     }
 }
@@ -220,7 +220,7 @@ impl Figures {
         let time = |(median, worst)| format!("{:.2} s ({:.2})", median as f64 / 1e3, worst as f64 / 1e3);
         let of_dead_server = match of(&|cut| cut.of_dead_server as u128) {
             (_, 0) => String::new(),
-            some => format!("; the dead server had {}", count(some)),
+            some => format!("; the failed server had {}", count(some)),
         };
         format!(
             "{:<21}{:<36}{:>14}{:>16}{:>20}{:>22}{of_dead_server}",
@@ -284,7 +284,7 @@ fn cut(options: &Options, way: Way, directors: Directors) -> Result<Cut> {
         sleep(TOLD);
     }
     let served =
-        |since| lab.wait_until("everybody to be served", PATIENCE, || Ok(asking.all_answered_since(since)));
+        |since| lab.wait_until("every client is served", PATIENCE, || Ok(asking.all_answered_since(since)));
     served(Instant::now())?;
     if matches!(directors, Directors::Onemac { .. }) {
         // On a busy machine one of them may have given up its slices meanwhile.

@@ -1,11 +1,11 @@
 //! Time until the last client of a dead host is served again: power cuts in a row, for two timings.
 //!
-//! Run by hand through `test-env/bench/healing`; no test judges a time.
+//! Run it with `test-env/bench/healing`.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use clap::Parser;
+use clap::Args;
 use onemac_test_env::dns::Prober;
 use onemac_test_env::{Lab, Plan};
 use onemac_testkit::{progress, say};
@@ -38,26 +38,26 @@ struct Figures {
     answered_twice: usize,
 }
 
-/// From a power cut until the last client of the dead host is served again, with two timings; goals 1,500 and 600 ms.
-#[derive(Parser)]
-#[command(name = "test-env/bench/healing")]
-struct Options {
-    /// Power cuts with each timing.
+/// Measures failover time, from a power failure until the last client is served again. Targets: 1,500 ms with an 800 ms
+/// lease, 600 ms with a 250 ms lease.
+#[derive(Args)]
+pub struct Options {
+    /// Power failures per timing.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
     runs: u16,
-    /// The second host of three dies, in place of the first of four.
+    /// Measure the second failure among three hosts, instead of the first among four.
     #[arg(long)]
     second: bool,
-    /// One cut, nothing judged.
+    /// Smoke test: one run, no targets checked.
     #[arg(long)]
     quick: bool,
-    /// Figures as JSON.
+    /// Print the results as JSON.
     #[arg(long)]
     json: bool,
 }
 
-fn main() -> Result<()> {
-    let Options { runs, second, quick, json } = Options::parse();
+pub fn run(options: Options) -> Result<()> {
+    let Options { runs, second, quick, json } = options;
     let runs = if quick { 1 } else { runs.into() };
     let _line = progress::show();
     let mut missed = false;
@@ -67,8 +67,8 @@ fn main() -> Result<()> {
         match json {
             true => say!("{}", serde_json::to_string(&figures)?),
             false => say!(
-                "heartbeat {} ms, lease {} ms: healed in {} ms (median of {runs}; {} to {}), goal {} ms; \
-                 {} queries answered twice",
+                "heartbeat {} ms, lease {} ms: failover in {} ms (median of {runs}; {} to {}), target {} ms; \
+                 {} duplicate replies",
                 figures.heartbeat_ms,
                 figures.lease_ms,
                 figures.median_ms,
@@ -80,7 +80,7 @@ fn main() -> Result<()> {
         }
     }
     if missed && runs > 1 {
-        bail!("a goal was missed");
+        bail!("a target was missed");
     }
     Ok(())
 }
@@ -95,7 +95,7 @@ fn measure(timing: &Timing, runs: usize, second: bool) -> Result<Figures> {
     let prober = Prober::new(lab.clients(), CLIENTS, CLIENTS);
     let (mut healing_ms, mut answered_twice) = (Vec::new(), 0);
     for run in 0..runs {
-        progress::part("power cut", run + 1, runs);
+        progress::part("power failure", run + 1, runs);
         let [victim, first] = [run, run + 1].map(|number| lab.host(1 + number % usize::from(hosts)));
         if second {
             first.power_off()?;

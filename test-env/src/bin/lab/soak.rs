@@ -1,41 +1,39 @@
 //! Four real agents for hours among moves, deaths, reloads, restarts, commands and floods: no resource may grow, no number may be
 //! answered twice, and no connection may break but those of a host that dies.
 //!
-//! Run by hand through `test-env/bench/soak`.
+//! Run it with `test-env/bench/soak`.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
-use clap::Parser;
+use clap::Args;
 use onemac_test_env::Lab;
 use onemac_test_env::soak::{Soak, plan};
 use onemac_testkit::{progress, say};
 
-/// Four real agents among random moves, deaths, returns, reloads, restarts, commands and short floods. Prints what they
-/// hold every five minutes; fails when that grew, a number was answered twice, or a connection broke that must not.
-#[derive(Parser)]
-#[command(name = "test-env/bench/soak")]
-struct Options {
+/// Runs four hosts through random operations, failures and floods, and fails on resource leaks, duplicate replies or broken
+/// connections.
+#[derive(Args)]
+pub struct Options {
     /// Duration in minutes.
     #[arg(long, value_name = "N", default_value_t = 120)]
     minutes: u64,
-    /// Working order: 45 seconds.
+    /// Run for 45 seconds only.
     #[arg(long)]
     quick: bool,
     /// Seed of all random choices.
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
-    /// Limit on the processor time of the whole run, in per cent of one processor.
+    /// CPU limit for the whole run, in percent of one CPU.
     #[arg(long, value_name = "PERCENT", default_value_t = 18, default_value_if("quick", "true", "100"))]
     cpu: u32,
-    /// Tell each event.
+    /// Print each event.
     #[arg(long)]
     verbose: bool,
 }
 
-fn main() -> Result<ExitCode> {
-    let options = Options::parse();
+pub fn run(options: Options) -> Result<ExitCode> {
     let _line = progress::show();
     let (whole, period) = match options.quick {
         true => (Duration::from_secs(45), Duration::from_secs(15)),
@@ -48,12 +46,12 @@ fn main() -> Result<ExitCode> {
     }
     let (done, failures) = soak.end();
     let done: Vec<String> = done.iter().map(|(what, times)| format!("{what} {times}")).collect();
-    say!("done: {}", done.join(", "));
+    say!("Events: {}", done.join(", "));
     for failure in &failures {
-        eprintln!("failed: {failure}");
+        eprintln!("Failed: {failure}");
     }
     if failures.is_empty() {
-        say!("nothing grew, nothing was answered twice, nothing broke that must not");
+        say!("No resource leaks, duplicate replies or unexpectedly broken connections.");
         return Ok(ExitCode::SUCCESS);
     }
     Ok(ExitCode::FAILURE)

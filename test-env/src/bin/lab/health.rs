@@ -1,12 +1,12 @@
 //! Queries lost by an unhealthy nameserver, and the cost of sharing for each query: with Debian's knot and dnsperf.
 //!
-//! Run by hand through `test-env/bench/health`; no test judges a time.
+//! Run it with `test-env/bench/health`.
 
 use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use clap::Parser;
+use clap::Args;
 use onemac_test_env::dns::{Counts, Dnsperf, Prober};
 use onemac_test_env::{Lab, Plan, median, owned_slices};
 use onemac_testkit::{progress, say};
@@ -25,18 +25,16 @@ const VIEW_CHANGE: Duration = Duration::from_millis(100);
 const SHARE_OF_HIGHEST: f64 = 0.75;
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Queries lost while a nameserver is dead on one of four hosts, as a part of that host's share during the checks that notice
-/// it; and the rate of four hosts that share against one host alone.
-#[derive(Parser)]
-#[command(name = "test-env/bench/health")]
-struct Options {
-    /// Number of deaths, and of measurements of the rates.
+/// Measures the queries lost when one of four DNS servers crashes, and the query rate of four hosts compared with one.
+#[derive(Args)]
+pub struct Options {
+    /// Number of crashes, and of rate measurements.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..))]
     runs: u16,
-    /// One of each for a second, nothing judged.
+    /// Smoke test: one run of one second, no targets checked.
     #[arg(long)]
     quick: bool,
-    /// Figures as JSON.
+    /// Print the results as JSON.
     #[arg(long)]
     json: bool,
 }
@@ -71,8 +69,8 @@ struct Death {
     allowed: f64,
 }
 
-fn main() -> Result<()> {
-    let Options { runs, quick, json } = Options::parse();
+pub fn run(options: Options) -> Result<()> {
+    let Options { runs, quick, json } = options;
     let _line = progress::show();
     let runs = if quick { 1 } else { usize::from(runs) };
     let span = Duration::from_secs(if quick { 1 } else { 4 });
@@ -83,26 +81,26 @@ fn main() -> Result<()> {
         say!("{}\n{}", serde_json::to_string(&sharing)?, serde_json::to_string(&deaths)?);
     } else {
         say!(
-            "flat out: {:.0} queries a second with four hosts, {:.0} with one alone: sharing costs a query {:.2} times as much \
+            "Maximum rate: {:.0} queries/s with four hosts, {:.0} with one. A query costs {:.2} times as much with four \
              (medians of {runs})",
             sharing.four_hosts,
             sharing.one_host,
             sharing.ratio
         );
         say!(
-            "{runs} nameservers killed under {} queries a second (without a death {} lost); of the host's share during {FALL} \
-             checks and a view change {:.2} lost besides in the median, {:.2} in the worst (goal 1)",
+            "{runs} DNS server crashes at {} queries/s (baseline: {} lost). Additional loss, relative to the host's traffic \
+             during {FALL} health checks and one view change: median {:.2}, worst {:.2} (target 1)",
             deaths.per_second,
             deaths.lost_calm,
             deaths.ratio,
             deaths.worst
         );
         for Death { lost, share, allowed } in &deaths.deaths {
-            say!("  {lost} lost of {allowed:.0}; {:.1} % of the clients", share * 100.0);
+            say!("  {lost} lost, {allowed:.0} allowed; the host had {:.1} % of the clients", share * 100.0);
         }
     }
     if !quick && deaths.worst > 1.0 {
-        bail!("the goal was missed");
+        bail!("the target was missed");
     }
     Ok(())
 }
@@ -150,7 +148,7 @@ fn die(lab: &Lab, runs: usize, per_second: f64, span: Duration) -> Result<Deaths
     let clients = Prober::at(lab.clients(), Dnsperf::clients());
     let mut deaths = Vec::new();
     for run in 0..runs {
-        progress::part("death", run + 1, runs);
+        progress::part("crash", run + 1, runs);
         let victim = lab.host(1 + run % usize::from(HOSTS));
         wait_even(lab)?;
         // Each death falls at another moment of the interval.
@@ -176,7 +174,7 @@ fn die(lab: &Lab, runs: usize, per_second: f64, span: Duration) -> Result<Deaths
     let ratio = |death: &Death| death.lost.saturating_sub(lost_calm) as f64 / death.allowed;
     let ratios: Vec<f64> = deaths.iter().map(ratio).collect();
     let ratio = median(ratios.clone());
-    let worst = ratios.last().copied().context("no runs")?;
+    let worst = ratios.into_iter().reduce(f64::max).context("no runs")?;
     Ok(Deaths { per_second, lost_calm, deaths, ratio, worst })
 }
 

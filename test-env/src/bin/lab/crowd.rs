@@ -2,12 +2,13 @@
 //!
 //! With `--idle` nothing else runs: this measures the cost of idle agents, and the time until all agree after a common start.
 //!
-//! Run by hand through `test-env/bench/crowd`.
+//! Run it with `test-env/bench/crowd`.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use clap::Args;
 use onemac_test_env::faults::Busy;
 use onemac_test_env::numbered::{Clients, Load};
 use onemac_test_env::watch::{Signs, Stills, Usage, log_length, logged_since, mean, percents};
@@ -41,39 +42,38 @@ struct Figures {
     machine_stood_still_ms: u128,
 }
 
-fn main() -> Result<()> {
-    let (mut hosts, mut span, mut json, mut verbose) = (16, Duration::from_secs(600), false, false);
-    let (mut idle, mut apart, mut lease) = (false, false, None);
-    let mut args = std::env::args().skip(1);
-    while let Some(arg) = args.next() {
-        match arg.as_str() {
-            "--minutes" => {
-                let minutes: u64 =
-                    args.next().and_then(|n| n.parse().ok()).context("--minutes takes a number")?;
-                span = Duration::from_secs(60 * minutes);
-            }
-            "--hosts" => {
-                hosts = args.next().and_then(|n| n.parse().ok()).context("--hosts takes a number")?
-            }
-            "--lease" => lease = Some(args.next().context("--lease takes a time, such as 3s")?),
-            "--quick" => span = Duration::from_secs(20),
-            "--idle" => idle = true,
-            "--apart" => apart = true,
-            "--json" => json = true,
-            "--verbose" => verbose = true,
-            other => {
-                say!(
-                    "there are --minutes N (10), --hosts N (16), --quick (20 s), --idle (nothing else runs; with \
-                     --apart, gossip has a network of its own; with --lease TIME, another lease), --json and --verbose (what the logs say)"
-                );
-                if other == "--help" {
-                    return Ok(());
-                }
-                eprintln!("unknown option {other}");
-                std::process::exit(2);
-            }
-        }
-    }
+/// Runs many agents under full CPU load and counts how often a live host is wrongly declared down. The target is never.
+#[derive(Args)]
+pub struct Options {
+    /// Duration in minutes.
+    #[arg(long, value_name = "N", default_value_t = 10)]
+    minutes: u64,
+    /// Number of hosts.
+    #[arg(long, value_name = "N", default_value_t = 16)]
+    hosts: u8,
+    /// Run for 20 seconds only.
+    #[arg(long)]
+    quick: bool,
+    /// Measure the CPU time and traffic of idle agents instead.
+    #[arg(long)]
+    idle: bool,
+    /// With --idle, use a separate network for gossip.
+    #[arg(long)]
+    apart: bool,
+    /// With --idle, use this lease, for example 3s.
+    #[arg(long, value_name = "TIME")]
+    lease: Option<String>,
+    /// Print the results as JSON.
+    #[arg(long)]
+    json: bool,
+    /// Print the agents' logs.
+    #[arg(long)]
+    verbose: bool,
+}
+
+pub fn run(options: Options) -> Result<()> {
+    let Options { minutes, hosts, quick, idle, apart, lease, json, verbose } = options;
+    let span = Duration::from_secs(if quick { 20 } else { 60 * minutes });
     let _line = progress::show();
     if idle {
         let idle = rest(hosts, span, apart, lease.as_deref())?;
@@ -81,8 +81,8 @@ fn main() -> Result<()> {
             say!("{}", serde_json::to_string(&idle)?);
         } else {
             say!(
-                "{} idle agents: agreed {:.1} s after a common start; each sent {:.1} KiB/s in {:.0} frames a \
-                 second and received {:.1} KiB/s in {:.0}, and took {:.2} % of a processor ({:.2} at most); load {}",
+                "{} idle agents converged {:.1} s after starting together. Each sent {:.1} KiB/s ({:.0} frames/s), \
+                 received {:.1} KiB/s ({:.0} frames/s) and used {:.2} % of a CPU (maximum {:.2} %). Load average: {}",
                 idle.hosts,
                 idle.agreed_s,
                 idle.out_kib_s,
@@ -101,10 +101,9 @@ fn main() -> Result<()> {
         say!("{}", serde_json::to_string(&figures)?);
     } else {
         say!(
-            "{} agents, {} busy loops, {} s: {} false deaths (goal 0), {} leases lapsed, {} stalls; an agent \
-             took {:.2} % of a processor ({:.2} at most) and waited for one {:.2} % of the time; longest \
-             silence of a client {} ms, {} numbers lost, {} answered twice; a processor stood still for \
-             at most {} ms",
+            "{} agents, {} busy loops, {} s: {} hosts wrongly declared down (target 0), {} leases expired, {} stalls.\n\
+             An agent used {:.2} % of a CPU (maximum {:.2} %) and waited for one {:.2} % of the time.\n\
+             Longest client outage {} ms, {} queries lost, {} duplicate replies. Longest machine stall {} ms.",
             figures.hosts,
             figures.busy_loops,
             figures.seconds,
@@ -121,7 +120,7 @@ fn main() -> Result<()> {
         );
     }
     if figures.false_deaths > 0 || figures.answered_twice > 0 {
-        bail!("the goal was missed");
+        bail!("the target was missed");
     }
     Ok(())
 }
@@ -243,7 +242,7 @@ fn measure(hosts: u8, span: Duration, verbose: bool) -> Result<Figures> {
     for (silence, host) in tally.silences(from, to, LOAD.every * 4).iter().filter(|_| verbose) {
         let at = tally.unix(silence.from).as_secs_f64() % 60.0;
         say!(
-            "{} was silent for {:?} from second {at:.3} of a minute on, until h{}",
+            "{} got no reply for {:?}, from second {at:.3} of the minute until h{} answered",
             silence.client,
             silence.length,
             host.unwrap_or(0)

@@ -1,14 +1,14 @@
 //! One address on two hosts: the time without an answer when a host dies, and the number of living hosts taken for dead while the
 //! processors are busy. By onemac and by keepalived.
 //!
-//! Run by hand through `test-env/bench/takeover`; no test judges a time.
+//! Run it with `test-env/bench/takeover`.
 
 use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use clap::Parser;
+use clap::Args;
 use onemac_test_env::faults::Busy;
 use onemac_test_env::keepalived::{Behind, Keepalived, Way};
 use onemac_test_env::numbered::{Clients, Load};
@@ -37,29 +37,26 @@ const KEEPERS: [Keeper; 4] = [
     Keeper::Onemac(Some((50, 250))),
 ];
 
-/// Two hosts with one address, kept by keepalived and by onemac: the time without an answer after a power cut, and
-/// hosts that were taken for dead while they lived and all processors were busy.
-#[derive(Parser)]
-#[command(name = "test-env/bench/takeover")]
-struct Options {
-    /// Power cuts of each kind.
+/// Compares onemac with keepalived on two hosts: outage after a power failure, and false failovers under CPU load.
+#[derive(Args)]
+pub struct Options {
+    /// Power failures per setup.
     #[arg(long, value_name = "N", default_value_t = 5, default_value_if("quick", "true", "1"))]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     runs: u16,
-    /// Minutes of load, for all at the same time.
+    /// Minutes of CPU load, during which all setups run side by side.
     #[arg(long, value_name = "N", default_value_t = 10, default_value_if("quick", "true", "0"))]
     minutes: u64,
-    /// Number of programs that only burn time meanwhile.
+    /// Number of busy loops that create the load.
     #[arg(long, value_name = "N", default_value_t = 4)]
     loops: usize,
-    /// Try these timings of onemac alone, to find the fastest that this machine keeps: heartbeat and lease in milliseconds,
-    /// as in 50/250.
+    /// Test only onemac, with these heartbeats and leases in milliseconds, for example 50/250.
     #[arg(long, value_name = "H/L", value_delimiter = ',', value_parser = timing)]
     timing: Vec<(u32, u32)>,
-    /// One cut of each kind, no load.
+    /// Smoke test: one power failure per setup, no load.
     #[arg(long)]
     quick: bool,
-    /// Figures as JSON.
+    /// Print the results as JSON.
     #[arg(long)]
     json: bool,
 }
@@ -75,8 +72,7 @@ struct Figures {
     numbers_sent: usize,
 }
 
-fn main() -> Result<()> {
-    let options = Options::parse();
+pub fn run(options: Options) -> Result<()> {
     let _line = progress::show();
     let timings: Vec<Keeper> = options.timing.iter().map(|&timing| Keeper::Onemac(Some(timing))).collect();
     let keepers = if timings.is_empty() { &KEEPERS[..] } else { &timings };
@@ -84,7 +80,7 @@ fn main() -> Result<()> {
     for &keeper in keepers {
         let cut = |run: u16| {
             progress::part(
-                &format!("{}, power cut", keeper.name()),
+                &format!("{}, power failure", keeper.name()),
                 usize::from(run) + 1,
                 options.runs.into(),
             );
@@ -96,7 +92,7 @@ fn main() -> Result<()> {
     }
     let load = load(keepers, Duration::from_secs(60 * options.minutes), options.loops)?;
     if !options.json {
-        say!("{:<36}{:>18}{:>22}{:>18}", "", "outage (worst)", "false takeovers", "numbers lost");
+        say!("{:<36}{:>18}{:>22}{:>18}", "", "outage (worst)", "false failovers", "queries lost");
     }
     for ((keeper, outages_ms), (false_takeovers, numbers_lost, numbers_sent)) in all.into_iter().zip(load) {
         let (keeper, load_minutes) = (keeper.name(), options.minutes);
@@ -112,14 +108,14 @@ fn main() -> Result<()> {
 
 /// Reads a heartbeat and a lease.
 fn timing(text: &str) -> Result<(u32, u32)> {
-    let (heartbeat, lease) = text.split_once('/').context("no slash between heartbeat and lease")?;
+    let (heartbeat, lease) = text.split_once('/').context("expected HEARTBEAT/LEASE, for example 50/250")?;
     Ok((heartbeat.parse()?, lease.parse()?))
 }
 
 impl Keeper {
     fn name(self) -> String {
         match self {
-            Self::Keepalived(adverts) => format!("keepalived, adverts of {adverts} ms"),
+            Self::Keepalived(adverts) => format!("keepalived, adverts every {adverts} ms"),
             Self::Onemac(None) => "onemac, default timing".into(),
             Self::Onemac(Some((heartbeat, lease))) => format!("onemac, {heartbeat} ms, lease {lease} ms"),
         }
@@ -187,7 +183,7 @@ fn cut(keeper: Keeper) -> Result<u128> {
     let (lab, _programs) = keeper.start()?;
     let clients = Clients::start(lab.clients(), ASKING)?;
     let served = |since| {
-        lab.wait_until("everybody is served", PATIENCE, || Ok(clients.all_answered_since(since))).map(drop)
+        lab.wait_until("every client is served", PATIENCE, || Ok(clients.all_answered_since(since))).map(drop)
     };
     served(Instant::now())?;
     let cut = Instant::now();

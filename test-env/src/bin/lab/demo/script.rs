@@ -8,8 +8,8 @@ use onemac_test_env::dns::{Log, Prober};
 use onemac_test_env::{Lab, Plan, addr, owned_slices};
 use serde::Serialize;
 
-use crate::LABEL;
-use crate::output::{Output, Promise};
+use super::LABEL;
+use super::output::{Output, Promise};
 
 const HOSTS: u8 = 4;
 /// Clients of each family.
@@ -71,7 +71,7 @@ pub fn play(output: &Output) -> Result<(Figures, Lab)> {
     plan.label = Some(LABEL.to_owned());
     let started = Instant::now();
     output.title(&format!(
-        "{HOSTS} hosts, one address: {} and {}, one MAC address: {}",
+        "Starting {HOSTS} hosts that share the virtual IPs {} and {} (MAC address {})",
         addr::VIP4,
         addr::VIP6,
         addr::CLUSTER_MAC
@@ -79,20 +79,23 @@ pub fn play(output: &Output) -> Result<(Figures, Lab)> {
     let lab = Lab::build(&plan)?;
     let mut switch = lab.switch().watch(lab.dir())?;
     lab.start_nameservers()?;
-    output.time("switch, router, clients and hosts with a nameserver each", started.elapsed());
+    output.time("Created a switch, a router, clients and hosts with DNS servers", started.elapsed());
     let agents = Instant::now();
     lab.start_agents()?;
     lab.wait_settled()?;
     let start = agents.elapsed();
-    output.time("agents started, every slice has one owner", start);
+    output.time("Started onemac; the hosts divided the clients among themselves", start);
 
     let prober = Prober::new(lab.clients(), CLIENTS, CLIENTS);
     let mut promises = Vec::new();
-    output.title(&format!("{CLIENTS} v4 and {CLIENTS} v6 clients ask for a name, by UDP and by TCP"));
-    let before = round(output, &lab, &prober, "with all hosts", usize::from(HOSTS), &mut promises)?;
+    output.title(&format!("{CLIENTS} IPv4 and {CLIENTS} IPv6 clients send DNS queries over UDP and TCP"));
+    let before = round(output, &lab, &prober, "before the failure", usize::from(HOSTS), &mut promises)?;
 
     let victim = lab.host(VICTIM);
-    output.title(&format!("{} loses its power, while every client asks every {EVERY:?}", victim.name()));
+    output.title(&format!(
+        "Cutting the power of {} while each client sends a query every {EVERY:?}",
+        victim.name()
+    ));
     let watch = prober.watch(EVERY)?;
     std::thread::sleep(EVERY * 5);
     let cut = Instant::now();
@@ -102,10 +105,10 @@ pub fn play(output: &Output) -> Result<(Figures, Lab)> {
     std::thread::sleep(EVERY * 10);
     let log = watch.stop()?;
     let power_cut = healing(output, &log, cut, &mut promises);
-    output.title(&format!("Without {}", victim.name()));
-    let without = round(output, &lab, &prober, "with one host less", usize::from(HOSTS) - 1, &mut promises)?;
+    output.title(&format!("The other hosts have taken over the clients of {}", victim.name()));
+    let without = round(output, &lab, &prober, "after the failover", usize::from(HOSTS) - 1, &mut promises)?;
 
-    output.title(&format!("{} comes back", victim.name()));
+    output.title(&format!("Turning {} back on", victim.name()));
     let watch = prober.watch(EVERY)?;
     std::thread::sleep(EVERY * 5);
     let (back, from) = (Instant::now(), Instant::now());
@@ -116,20 +119,20 @@ pub fn play(output: &Output) -> Result<(Figures, Lab)> {
     let until = Instant::now();
     let log = watch.stop()?;
     let silence = log.longest_silence(from, until).map(|(silence, _)| silence).unwrap_or_default();
-    output.time("booted, joined, has its share", returned);
-    output.time("longest that any client went without an answer meanwhile", silence);
+    output.time("Time to boot, rejoin and take its clients back", returned);
+    output.time("Longest gap between replies for any client", silence);
     promises.push(promise(
-        "no query answered twice during the return",
+        "No duplicate replies during the recovery",
         log.duplicates().is_empty(),
         &twice(&log),
     ));
-    let after = round(output, &lab, &prober, "after the return", usize::from(HOSTS), &mut promises)?;
+    let after = round(output, &lab, &prober, "after the recovery", usize::from(HOSTS), &mut promises)?;
 
     let sightings = switch.sightings(addr::CLUSTER_MAC)?;
     promises.push(promise(
-        "the switch never learned the cluster MAC",
+        "The switch never learned the cluster MAC",
         sightings.is_empty(),
-        &format!("{} sightings", sightings.len()),
+        &format!("seen {} times", sightings.len()),
     ));
     let figures = Figures {
         hosts: HOSTS,
@@ -163,14 +166,14 @@ fn round(
     let asked = udp.queries() + tcp.queries();
     let once = udp.answered_once() + tcp.answered_once();
     promises.push(promise(
-        &format!("every query answered exactly once {when}"),
+        &format!("Every query got exactly one reply {when}"),
         once == asked && udp.errors().is_empty() && tcp.errors().is_empty(),
         &format!("{once} of {asked}"),
     ));
     for (client, who) in udp.losers().into_iter().take(5) {
         output.note(&format!(
-            "{client}: a query by UDP was lost; served at last by {}",
-            who.unwrap_or("nobody")
+            "{client}: a UDP query was lost; the last reply came from {}",
+            who.unwrap_or("no host")
         ));
     }
     for error in
@@ -180,7 +183,7 @@ fn round(
     }
     let servers = udp.shares().len();
     promises.push(promise(
-        &format!("every living host serves {when}"),
+        &format!("Every running host served clients {when}"),
         servers == serving,
         &format!("{servers} of {serving}"),
     ));
@@ -190,18 +193,17 @@ fn round(
 fn healing(output: &Output, log: &Log, cut: Instant, promises: &mut Vec<Promise>) -> Healing {
     let healed = log.healed(cut);
     let hit = log.clients.iter().filter(|client| client.served_again(cut).is_some()).count();
-    output.figure("clients that lost a query", &format!("{hit} of {}", log.clients.len()));
+    output.figure("Clients that lost at least one query", &format!("{hit} of {}", log.clients.len()));
     if let Some((time, _)) = healed {
-        output.time("from the cut until the last of them is served again", time);
+        output.time("Failover time, until the last of them got replies again", time);
     }
     promises.push(promise(
-        &format!("all clients served again within {} s", HEALING_LIMIT.as_secs()),
+        &format!("Failover finished within {} s", HEALING_LIMIT.as_secs()),
         healed.is_some_and(|(time, _)| time <= HEALING_LIMIT),
-        &healed
-            .map_or("some are still unserved".to_owned(), |(time, _)| format!("{:.2} s", time.as_secs_f64())),
+        &healed.map_or("not finished".to_owned(), |(time, _)| format!("{:.2} s", time.as_secs_f64())),
     ));
     promises.push(promise(
-        "no query answered twice during the healing",
+        "No duplicate replies during the failover",
         log.duplicates().is_empty(),
         &twice(log),
     ));

@@ -1,6 +1,6 @@
 //! Time in which another program's large ruleset is listed, on a host with an agent and on one without.
 //!
-//! Run by hand through `test-env/bench/listing`.
+//! Run it with `test-env/bench/listing`.
 
 use std::net::Ipv4Addr;
 use std::process::Stdio;
@@ -8,7 +8,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use clap::Parser;
+use clap::Args;
 use onemac_test_env::{Host, Lab, Plan, generation, median};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
@@ -31,26 +31,25 @@ struct Figures {
     given_up: usize,
 }
 
-/// Time in which another program's set is listed, beside an agent and without one; aim: 1.2 times as long at most.
-#[derive(Parser)]
-#[command(name = "test-env/bench/listing")]
-struct Options {
+/// Measures how much an agent slows down `nft list ruleset` for another program's large set. Target: at most 1.2 times.
+#[derive(Args)]
+pub struct Options {
     /// Elements of the set.
     #[arg(long, default_value_t = 200_000)]
     elements: u32,
     /// Listings on each host.
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u16).range(1..))]
     runs: u16,
-    /// 20,000 elements, three listings, nothing judged.
+    /// Smoke test: 20,000 elements, three listings, no targets checked.
     #[arg(long)]
     quick: bool,
-    /// Figures as JSON.
+    /// Print the results as JSON.
     #[arg(long)]
     json: bool,
 }
 
-fn main() -> Result<()> {
-    let Options { elements, runs, quick, json } = Options::parse();
+pub fn run(options: Options) -> Result<()> {
+    let Options { elements, runs, quick, json } = options;
     let _line = progress::show();
     let (elements, runs) = if quick { (20_000, 3) } else { (elements, runs.into()) };
     let figures = measure(elements, runs)?;
@@ -58,8 +57,8 @@ fn main() -> Result<()> {
         say!("{}", serde_json::to_string(&figures)?);
     } else {
         say!(
-            "`nft list ruleset` beside a set of {} elements: {:.0} ms without an agent, {:.0} ms with one: {:.2} \
-             times (aim: at most {AT_MOST}); medians of {}, {} transactions meanwhile, {} given up after a minute",
+            "`nft list ruleset` with a set of {} elements: {:.0} ms without an agent, {:.0} ms with one: {:.2} \
+             times (target: at most {AT_MOST}); medians of {}, {} transactions meanwhile, {} timed out after a minute",
             figures.elements,
             figures.without_ms,
             figures.with_ms,
@@ -69,7 +68,7 @@ fn main() -> Result<()> {
             figures.given_up
         );
     }
-    ensure!(quick || (figures.ratio <= AT_MOST && figures.given_up == 0), "the aim was missed");
+    ensure!(quick || (figures.ratio <= AT_MOST && figures.given_up == 0), "the target was missed");
     Ok(())
 }
 

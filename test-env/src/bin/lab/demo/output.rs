@@ -56,7 +56,7 @@ impl Output {
 
     /// A figure at the right end of its line.
     pub fn figure(&self, what: &str, value: &str) {
-        self.line(&format!("  {what:<58}{value:>14}"));
+        self.line(&format!("  {what:<66}{value:>14}"));
     }
 
     pub fn time(&self, what: &str, took: Duration) {
@@ -71,7 +71,7 @@ impl Output {
         for host in lab.hosts() {
             let name = host.name();
             let Some((_, slices)) = slices.iter().find(|(host, _)| *host == name) else {
-                self.line(&format!("  {name:<4} {}", self.paint(RED, "     off")));
+                self.line(&format!("  {name:<4} {}", self.paint(RED, "    down")));
                 continue;
             };
             let (udp4, udp6) = udp.get(&name).copied().unwrap_or_default();
@@ -85,10 +85,10 @@ impl Output {
 
     /// Prints the verdict; returns whether every promise was kept.
     pub fn verdict(&self, promises: &[Promise]) -> bool {
-        self.title("Verdict");
+        self.title("Checks");
         for promise in promises {
-            let mark = if promise.kept { self.paint(GREEN, "kept  ") } else { self.paint(RED, "BROKEN") };
-            self.line(&format!("  {mark}  {:<54} {:>12}", promise.promise, promise.seen));
+            let mark = if promise.kept { self.paint(GREEN, "ok    ") } else { self.paint(RED, "FAILED") };
+            self.line(&format!("  {mark}  {:<58} {:>13}", promise.promise, promise.seen));
         }
         promises.iter().all(|promise| promise.kept)
     }
@@ -100,7 +100,7 @@ impl Output {
         let onemac = onemac_test_env::binary()?;
         let (onemac, run_dir) = (onemac.display(), host.run_dir());
         let run_dir = run_dir.display();
-        self.title("It stands. Look around:");
+        self.title("The cluster is still running. Try these commands:");
         for command in [
             format!("ip netns exec {client} kdig +nsid -b 198.18.0.1 @192.0.2.53 example.org TXT"),
             format!("ip netns exec {h1} {onemac} status --run-dir {run_dir}"),
@@ -111,7 +111,7 @@ impl Output {
         ] {
             self.note(&command);
         }
-        self.note("test-env/demo --remove           # when done");
+        self.note("test-env/demo --remove           # removes the cluster");
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
-//! Shows the cluster at work: four hosts behind one address, a power cut, the healing, the return.
+//! The demo: four hosts behind one virtual IP, a power failure, the failover and the recovery.
 //!
-//! The script `test-env/demo` builds what is needed and starts this program.
+//! The script `test-env/demo` builds what is needed and runs it.
 
 mod output;
 mod script;
@@ -9,29 +9,28 @@ mod signals;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use clap::Parser;
+use clap::Args;
 use onemac_testkit::{progress, say};
 
 /// The label of the demo's lab: its namespaces are `om-demo-h1`, `om-demo-client`, ….
 const LABEL: &str = "demo";
 
-/// Four hosts share one IP and one MAC address; one loses power; the rest heals; it comes back.
-#[derive(Parser)]
-#[command(name = "test-env/demo")]
-struct Options {
-    /// Leave everything standing at the end, and say how to look around.
+/// Runs four DNS servers behind one virtual IP, cuts the power of one, and shows the failover and the recovery.
+#[derive(Args)]
+pub struct Options {
+    /// Leave the cluster running at the end, and print commands for exploring it.
     #[arg(long)]
     keep: bool,
-    /// Print the figures only, as one JSON object.
+    /// Print only the measurements, as one JSON object.
     #[arg(long)]
     json: bool,
-    /// Remove what --keep left standing.
+    /// Remove the cluster that --keep left running.
     #[arg(long)]
     remove: bool,
 }
 
-fn main() -> ExitCode {
-    match run() {
+pub fn run(options: Options) -> ExitCode {
+    match play(options) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
         Err(error) => {
@@ -41,9 +40,9 @@ fn main() -> ExitCode {
     }
 }
 
-/// Plays the demo; returns whether every promise was kept.
-fn run() -> Result<bool> {
-    let Options { keep, json, remove } = Options::parse();
+/// Returns whether every check passed.
+fn play(options: Options) -> Result<bool> {
+    let Options { keep, json, remove } = options;
     if remove {
         onemac_test_env::remove(&format!("om-{LABEL}-"))?;
         return Ok(true);

@@ -1,11 +1,11 @@
 //! Costs for an agent of datagrams and frames that anybody can send to it.
 //!
-//! Run by hand through `test-env/bench/flood`.
+//! Run it with `test-env/bench/flood`.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use clap::Parser;
+use clap::Args;
 use onemac_test_env::flood::{Flood, in_turn, kinds};
 use onemac_test_env::numbered::{Clients, Load};
 use onemac_test_env::watch::Usage;
@@ -14,21 +14,19 @@ use onemac_testkit::{progress, say};
 
 const LOAD: Load = Load { v4: 25, v6: 25, every: Duration::from_millis(100) };
 
-/// Cost of junk, forged, recorded and replayed datagrams for an agent; the aim is half a processor at most, and no lease
-/// lost.
-#[derive(Parser)]
-#[command(name = "test-env/bench/flood")]
-struct Options {
-    /// Datagrams a second.
+/// Measures the CPU time that an agent spends on junk, forged and replayed datagrams. No lease may expire.
+#[derive(Args)]
+pub struct Options {
+    /// Datagrams per second.
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     rate: u32,
-    /// Time for which each kind of datagram is sent, in seconds.
+    /// Duration for each kind of datagram, in seconds.
     #[arg(long, default_value_t = 20)]
     seconds: u64,
 }
 
-fn main() -> Result<()> {
-    let Options { rate, seconds } = Options::parse();
+pub fn run(options: Options) -> Result<()> {
+    let Options { rate, seconds } = options;
     let _line = progress::show();
     let span = Duration::from_secs(seconds);
     let lab = Lab::build(&Plan::hosts(3))?;
@@ -41,12 +39,12 @@ fn main() -> Result<()> {
         kinds.into_iter().map(|kind| (kind.name, kind.frames)).unzip();
     frames.push(in_turn(&frames));
     frames.insert(0, Vec::new());
-    let names = ["nothing"].into_iter().chain(names).chain(["all of them in turn"]);
+    let names = ["none"].into_iter().chain(names).chain(["all kinds mixed"]);
 
     let lives = |lab: &Lab| lab.hosts().iter().map(Host::incarnation).collect::<Result<Vec<_>>>();
     let before = lives(&lab)?;
     say!(
-        "| frames to one agent | a second | of a processor | gossip dropped | numbers lost | lives |\n|---|---|---|---|---|---|"
+        "| frames sent to one agent | per second | share of a CPU | gossip dropped | queries lost | leases |\n|---|---|---|---|---|---|"
     );
     for (name, frames) in names.zip(frames) {
         let clients = Clients::start(lab.clients(), LOAD)?;
@@ -62,7 +60,7 @@ fn main() -> Result<()> {
             drops(victim)? - dropped,
             results.lost(),
             results.sent(),
-            if lives(&lab)? == before { "all go on" } else { "BEGAN ANEW" }
+            if lives(&lab)? == before { "kept" } else { "EXPIRED" }
         );
     }
     if lives(&lab)? != before {

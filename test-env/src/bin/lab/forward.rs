@@ -1,13 +1,13 @@
 //! Costs of forwarding a packet: by its MAC address alone, and by translating it. One agent with its own rules, real servers and
 //! open connections; the frames are made. Then whole requests, beside a straight connection and rules by hand.
 //!
-//! Run by hand through `test-env/bench/forward`.
+//! Run it with `test-env/bench/forward`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use clap::Parser;
+use clap::Args;
 use onemac_test_env::forwarding::{End, Kind, make_ends, take_turns, time_requests};
 use onemac_test_env::frames::mac;
 use onemac_test_env::{Lab, Plan, RealServer, Server, addr, client_v4, connect_from, median};
@@ -24,27 +24,25 @@ const NAT: u16 = 5301;
 /// Address of the director whose rules are written by hand.
 const BY_HAND: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 60);
 
-/// Nanoseconds for a forwarded packet with `direct` and with `nat`, and their ratio, goal 0.7; and the speed of requests.
-#[derive(Parser)]
-#[command(name = "test-env/bench/forward")]
-struct Options {
-    /// Turns of each kind.
+/// Measures the cost of forwarding a packet with the `direct` and `nat` methods, and the request rate through each.
+#[derive(Args)]
+pub struct Options {
+    /// Rounds per method.
     #[arg(long, default_value_t = 31, default_value_if("quick", "true", "3"))]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
-    /// Frames in one turn.
+    /// Frames per round.
     #[arg(long, value_name = "N", default_value_t = 20_000, default_value_if("quick", "true", "2000"))]
     frames: usize,
-    /// New connections in one turn of requests.
+    /// New connections per round of requests.
     #[arg(long, value_name = "N", default_value_t = 200, default_value_if("quick", "true", "20"))]
     connections: usize,
-    /// Working order only, nothing judged.
+    /// Smoke test: no targets checked.
     #[arg(long)]
     quick: bool,
 }
 
-fn main() -> Result<()> {
-    let options = Options::parse();
+pub fn run(options: Options) -> Result<()> {
     let _line = progress::show();
     requests(&options)?;
     packets(&options)
@@ -66,15 +64,15 @@ fn requests(options: &Options) -> Result<()> {
     lab.start_agents()?;
     lab.wait_settled()?;
     let ways = [
-        ("straight", (server.v4(), DIRECT).into(), &direct),
-        ("direct, by hand", (BY_HAND, DIRECT).into(), &direct),
+        ("no director", (server.v4(), DIRECT).into(), &direct),
+        ("direct, plain nft", (BY_HAND, DIRECT).into(), &direct),
         ("direct, onemac", (addr::VIP4, DIRECT).into(), &direct),
-        ("nat with snat, by hand", (BY_HAND, NAT).into(), &nat),
+        ("nat with snat, plain nft", (BY_HAND, NAT).into(), &nat),
         ("nat with snat, onemac", (addr::VIP4, NAT).into(), &nat),
     ];
     let ends = ways.map(|(_, at, listener)| (at, listener));
     let all = time_requests(lab.clients(), &ends, options.rounds.into(), options.connections)?;
-    say!("{:<28}{:>24}{:>24}", "ns, and speed of straight", "a request", "a new connection");
+    say!("{:<28}{:>24}{:>24}", "ns, and relative speed", "per request", "per new connection");
     let told = |ns: &[f64], straight: &[f64]| {
         let speed = median(straight.iter().zip(ns).map(|(straight, ns)| straight / ns).collect());
         format!("{:.0}  {speed:.2}", median(ns.to_vec()))
@@ -124,7 +122,7 @@ fn packets(options: &Options) -> Result<()> {
     let kind = |name, port: &str, end, frames| Kind::new(switch, name, port, end, frames);
     let port = lab.host(1).port();
     let mut kinds = [
-        kind("sent, and dropped at once", "bare0", "bare", segments(&direct, DIRECT)?)?,
+        kind("baseline (send and drop)", "bare0", "bare", segments(&direct, DIRECT)?)?,
         kind("direct, TCP", &port, "direct", segments(&direct, DIRECT)?)?,
         kind("nat, TCP", &port, "nat", segments(&nat, NAT)?)?,
         kind("direct, UDP", &port, "direct", datagrams(DIRECT))?,
@@ -136,7 +134,7 @@ fn packets(options: &Options) -> Result<()> {
 
 fn tell(kinds: &[Kind; 5], quick: bool) -> Result<()> {
     let [bare, rest @ ..] = kinds;
-    say!("{:<28}{:>14}{:>20}", "", "ns a packet", "of it forwarding");
+    say!("{:<28}{:>14}{:>20}", "", "ns per packet", "forwarding only");
     say!("{:<28}{:>14.0}", bare.name, median(bare.ns.clone()));
     for kind in rest {
         say!("{:<28}{:>14.0}{:>20.0}", kind.name, median(kind.ns.clone()), median(kind.forwarding(bare)));
@@ -147,11 +145,13 @@ fn tell(kinds: &[Kind; 5], quick: bool) -> Result<()> {
             |direct: Vec<f64>, nat: Vec<f64>| median(direct.iter().zip(nat).map(|(d, n)| d / n).collect());
         let net = ratio(direct.forwarding(bare), nat.forwarding(bare));
         let whole = ratio(direct.ns.clone(), nat.ns.clone());
-        say!("{what}: direct costs {net:.2} of nat (goal {GOAL}); with what sending costs, {whole:.2}");
+        say!(
+            "{what}: direct costs {net:.2} times as much as nat (target {GOAL}), or {whole:.2} including the sender"
+        );
         missed |= net > GOAL;
     }
     if missed && !quick {
-        bail!("the goal was missed");
+        bail!("the target was missed");
     }
     Ok(())
 }

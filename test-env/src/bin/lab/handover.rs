@@ -1,13 +1,13 @@
 //! Duration of a planned move: hosts leave in order and return, again and again, under steady numbered queries; and, with
 //! `--faults`, the longest silence of a client in each fault.
 //!
-//! Run by hand through `test-env/bench/handover`; no test judges a time.
+//! Run it with `test-env/bench/handover`.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use clap::Parser;
+use clap::Args;
 use onemac_test_env::faults::FAULTS;
 use onemac_test_env::numbered::{Clients, Load, Silence};
 use onemac_test_env::{Lab, Plan};
@@ -38,35 +38,34 @@ struct Figures {
     answered_twice: usize,
 }
 
-/// The longest silence of any client when a host leaves in order or joins: median and worst, goals 20 and 60 ms.
-#[derive(Parser)]
-#[command(name = "test-env/bench/handover")]
-struct Options {
+/// Measures the longest client outage when a host leaves gracefully or joins. Targets: median 20 ms, worst 60 ms.
+#[derive(Args)]
+pub struct Options {
     /// Number of times that a host leaves and joins.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
     runs: u16,
-    /// One of each, nothing judged.
+    /// Smoke test: one run, no targets checked.
     #[arg(long)]
     quick: bool,
-    /// Figures as JSON.
+    /// Print the results as JSON.
     #[arg(long)]
     json: bool,
-    /// Every move; the hosts' logs of a fault.
+    /// Print every run, and the hosts' logs for each fault.
     #[arg(long)]
     verbose: bool,
-    /// A table of all faults instead.
+    /// Measure the outage for every kind of fault instead.
     #[arg(long)]
     faults: bool,
-    /// The faults with this text in their names.
+    /// Measure only the faults whose name contains this text.
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
 }
 
-fn main() -> Result<()> {
-    let Options { runs, quick, json, verbose, faults, only } = Options::parse();
+pub fn run(options: Options) -> Result<()> {
+    let Options { runs, quick, json, verbose, faults, only } = options;
     let _line = progress::show();
     if faults || only.is_some() {
-        return tell_faults(&only.unwrap_or_default(), json, verbose);
+        return measure_faults(&only.unwrap_or_default(), json, verbose);
     }
     let runs = if quick { 1 } else { runs.into() };
     let figures = measure(runs, verbose)?;
@@ -78,8 +77,8 @@ fn main() -> Result<()> {
             say!("{}", serde_json::to_string(figures)?);
         } else {
             say!(
-                "{:<5}  longest silence {:5.1} ms in the median of {runs} (goal {GOAL_MEDIAN_MS}), {:5.1} in \
-                 the worst (goal {GOAL_WORST_MS}); without a move {:.1}; {} numbers lost, {} answered twice",
+                "{:<5}  longest outage: median of {runs} runs {:5.1} ms (target {GOAL_MEDIAN_MS}), worst {:5.1} ms \
+                 (target {GOAL_WORST_MS}), baseline {:.1} ms; {} queries lost, {} duplicate replies",
                 figures.moved,
                 figures.median_ms,
                 figures.worst_ms,
@@ -90,7 +89,7 @@ fn main() -> Result<()> {
         }
     }
     if missed && runs > 1 {
-        bail!("a goal was missed");
+        bail!("a target was missed");
     }
     Ok(())
 }
@@ -121,7 +120,7 @@ fn measure(runs: usize, verbose: bool) -> Result<[Figures; 2]> {
         joins.watch(&lab, verbose, |clients| {
             host.start_agent()?;
             let served = || Ok(clients.served_by(u8::try_from(number)?) > 0);
-            lab.wait_until("the newcomer serves", Duration::from_secs(60), served).map(drop)
+            lab.wait_until("the new host serves", Duration::from_secs(60), served).map(drop)
         })?;
     }
     Ok([leaves.figures(), joins.figures()])
@@ -201,9 +200,9 @@ fn ms(span: Duration) -> f64 {
 }
 
 /// Runs each fault once, and prints a table.
-fn tell_faults(only: &str, json: bool, verbose: bool) -> Result<()> {
+fn measure_faults(only: &str, json: bool, verbose: bool) -> Result<()> {
     if !json {
-        say!("{:<55} {:>9} {:>8} {:>6} {:>5}", "fault", "silence", "sent", "lost", "twice");
+        say!("{:<55} {:>9} {:>8} {:>6} {:>5}", "fault", "outage", "sent", "lost", "dups");
     }
     for fault in FAULTS.iter().filter(|fault| fault.name.contains(only)) {
         progress::tell(fault.name);
@@ -214,7 +213,10 @@ fn tell_faults(only: &str, json: bool, verbose: bool) -> Result<()> {
         })?;
         if verbose {
             let from = outcome.silent_from_unix.as_secs_f64() % 60.0;
-            say!("longest silence from second {from:.6} of a minute on, {}", outcome.silence.client);
+            say!(
+                "the longest outage began at second {from:.6} of the minute, for {}",
+                outcome.silence.client
+            );
         }
         let silence_ms = ms(outcome.silence.length);
         let (name, sent, lost, twice) = (fault.name, outcome.sent, outcome.lost, outcome.twice);

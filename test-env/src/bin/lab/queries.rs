@@ -1,35 +1,33 @@
 //! Cost of the agent for a nameserver: the rate of its queries at the shared address and at the host's own, with an agent and
 //! without one. Conntrack alone is measured too, since an agent that follows connections switches it on for the whole host.
 //!
-//! Run by hand through `test-env/bench/queries`; no test judges a rate.
+//! Run it with `test-env/bench/queries`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use clap::Parser;
+use clap::Args;
 use onemac_test_env::dns::Dnsperf;
 use onemac_test_env::{Lab, Plan, addr, median};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
-/// The rate of a nameserver with an agent beside it, as a part of its rate without one: at the shared address, and at the
-/// host's own.
-#[derive(Parser)]
-#[command(name = "test-env/bench/queries")]
-struct Options {
-    /// Number of measurements of each rate, in turns.
+/// Measures a DNS server's query rate with and without an agent, at the VIP and at the host's own address.
+#[derive(Args)]
+pub struct Options {
+    /// Number of rounds.
     #[arg(long, value_name = "N", default_value_t = 11, default_value_if("quick", "true", "1"))]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     runs: u16,
-    /// Each rate once, for a second.
+    /// Smoke test: one round of one second.
     #[arg(long)]
     quick: bool,
-    /// With `track: never`, so without conntrack.
+    /// Use `track: never`, which turns conntrack off.
     #[arg(long)]
     untracked: bool,
-    /// Figures as JSON.
+    /// Print the results as JSON.
     #[arg(long)]
     json: bool,
 }
@@ -57,8 +55,7 @@ enum With {
 /// Rules that switch conntrack on, and that no packet passes.
 const CONNTRACK: &str = "table inet control { chain unused { ct state new; }; }";
 
-fn main() -> Result<()> {
-    let options = Options::parse();
+pub fn run(options: Options) -> Result<()> {
     let _line = progress::show();
     let span = Duration::from_secs(if options.quick { 1 } else { 3 });
     // One host for all measurements: two that are built alike differ by up to a twentieth.
@@ -98,7 +95,7 @@ fn main() -> Result<()> {
         match options.json {
             true => say!("{}", serde_json::to_string(&rates)?),
             false => say!(
-                "{:<8} {:>7.0} queries a second without an agent, {:>7.0} with one: {:.3}; with conntrack alone {:.3}",
+                "{:<8} {:>7.0} queries/s without an agent, {:>7.0} with one (ratio {:.3}; with conntrack alone {:.3})",
                 rates.address,
                 rates.without_agent,
                 rates.with_agent,
@@ -144,6 +141,6 @@ fn rate(lab: &Lab, servers: (Ipv4Addr, Ipv6Addr), span: Duration) -> Result<f64>
     let load = Dnsperf::start_flat_out_at(lab, servers)?;
     sleep(span);
     let rate = load.stop()?.per_second()?;
-    ensure!(rate > 0.0, "nobody answers at {servers:?}");
+    ensure!(rate > 0.0, "no replies from {servers:?}");
     Ok(rate)
 }

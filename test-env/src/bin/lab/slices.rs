@@ -6,7 +6,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use anyhow::{Context, Result, bail};
-use clap::{Parser, ValueEnum};
+use clap::{Args, ValueEnum};
 use onemac_test_env::forwarding::{End, Kind, make_ends, take_turns};
 use onemac_test_env::frames::{Mac, mac};
 use onemac_test_env::{GATEWAY4, Host, Lab, Netns, Plan, RealServer, addr, client_v4, median};
@@ -21,18 +21,17 @@ const TYPED: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 99);
 /// Match for packets of all clients.
 const FROM_CLIENTS: &str = "ip saddr 198.18.0.0/22";
 
-/// A packet forwarded by IPVS behind onemac's slices, beside one by IPVS alone.
-#[derive(Parser)]
-#[command(name = "test-env/vm.d/slices")]
-struct Options {
-    /// Turns of each kind.
+/// Measures the cost of forwarding a packet with IPVS behind onemac, compared with IPVS alone.
+#[derive(Args)]
+pub struct Options {
+    /// Rounds per method.
     #[arg(long, default_value_t = 9)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
-    /// Frames in one turn.
+    /// Frames per round.
     #[arg(long, value_name = "N", default_value_t = 2000)]
     frames: usize,
-    /// Only this method.
+    /// Measure only this method.
     #[arg(long, value_enum)]
     only: Option<Method>,
 }
@@ -45,10 +44,9 @@ enum Method {
     Nat,
 }
 
-fn main() -> Result<()> {
-    let options = Options::parse();
+pub fn run(options: Options) -> Result<()> {
     let _line = progress::show();
-    say!("{:<16}{:>14}{:>16}{:>12}", "ns a packet", "IPVS alone", "behind slices", "they cost");
+    say!("{:<16}{:>14}{:>16}{:>12}", "ns per packet", "IPVS alone", "with onemac", "overhead");
     let all = [Method::Direct, Method::Tunnel, Method::Nat];
     for method in all.into_iter().filter(|method| options.only.is_none_or(|only| only == *method)) {
         measure(method, &options).with_context(|| method.name())?;
@@ -103,8 +101,8 @@ fn measure(method: Method, options: &Options) -> Result<()> {
     if method == Method::Nat {
         let answers = |to: Mac| frames(to, |client| (SocketAddr::new(server.v4(), PORT), client));
         let [own, shared] = [(typed.netns(), "eth1"), (sliced.netns(), "onemac1")].map(mac_of);
-        kinds.push(Kind::new(switch, ", answers", "g3", "back3", answers(own?))?);
-        kinds.push(Kind::new(switch, ", answers", "g1", "back1", answers(shared?))?);
+        kinds.push(Kind::new(switch, ", replies", "g3", "back3", answers(own?))?);
+        kinds.push(Kind::new(switch, ", replies", "g1", "back1", answers(shared?))?);
     }
     take_turns(switch, &mut kinds, options.rounds.into(), options.frames)?;
 

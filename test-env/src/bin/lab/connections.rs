@@ -1,7 +1,7 @@
 //! Connections during an operator's moves and a host's death, and queries during the same moves: with the full numbers, as
 //! tables.
 //!
-//! Run by hand through `test-env/bench/connections`.
+//! Run it with `test-env/bench/connections`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,49 +10,47 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use clap::Parser;
+use clap::Args;
 use onemac_test_env::moves::{Kind, Move, Script};
 use onemac_test_env::tcp::trial::{self, HEADS, Traffic};
 use onemac_test_env::tcp::{Crowd, Load, Newcomers};
 use onemac_test_env::{Lab, Plan};
 use onemac_testkit::{progress, say};
 
-/// Living and new connections, and queries, through random moves of an operator; and the death of a host. Prints
-/// tables; fails when a goal was missed.
-#[derive(Parser)]
-#[command(name = "test-env/bench/connections")]
-struct Options {
-    /// Living connections.
+/// Measures how drains, joins, reloads, restarts and a host failure affect open connections, new connections and DNS queries.
+#[derive(Args)]
+pub struct Options {
+    /// Number of long-lived connections.
     #[arg(long, value_name = "N", default_value_t = 2000, default_value_if("quick", "true", "300"))]
     connections: usize,
     /// New connections a second.
     #[arg(long, value_name = "N", default_value_t = 100)]
     newcomers: u32,
-    /// Number of moves.
+    /// Number of operations (drain, resume, reload and so on).
     #[arg(long, value_name = "N", default_value_t = 40, default_value_if("quick", "true", "10"))]
     moves: usize,
     /// Queries a second.
     #[arg(long, value_name = "N", default_value_t = 10_000, default_value_if("quick", "true", "2000"))]
     queries: u32,
-    /// Hosts of the cluster.
+    /// Number of hosts.
     #[arg(long, value_name = "N", default_value_t = 4)]
     hosts: u8,
-    /// Seed of the moves and of the clients.
+    /// Random seed for operations and clients.
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
     /// Milliseconds between two bytes of a connection.
     #[arg(long, value_name = "MS", default_value_t = 100)]
     every: u64,
-    /// Kinds of moves; else all.
+    /// Kinds of operations (default: all).
     #[arg(long, value_delimiter = ',', value_parser = kind)]
     kinds: Vec<Kind>,
-    /// Run this part only; else moves, death and dns.
+    /// Run only this part (default: moves, death and dns).
     #[arg(long, value_parser = ["moves", "death", "dns", "cost"])]
     only: Option<String>,
-    /// 300 connections, 10 moves, 2,000 queries a second.
+    /// Use 300 connections, 10 operations and 2,000 queries a second.
     #[arg(long)]
     quick: bool,
-    /// Print the moves and end.
+    /// Print the operations and exit.
     #[arg(long)]
     script: bool,
 }
@@ -74,11 +72,10 @@ impl Options {
 fn kind(name: &str) -> Result<Kind> {
     let all = Kind::ALL.map(|kind| kind.to_string()).join(", ");
     let found = Kind::ALL.into_iter().find(|kind| kind.to_string() == name);
-    found.with_context(|| format!("there are {all}"))
+    found.with_context(|| format!("expected one of: {all}"))
 }
 
-fn main() -> Result<ExitCode> {
-    let options = Options::parse();
+pub fn run(options: Options) -> Result<ExitCode> {
     let kinds = if options.kinds.is_empty() { &Kind::ALL[..] } else { &options.kinds };
     let script = Script::random(options.seed, options.hosts, options.moves, kinds);
     if options.script {
@@ -96,12 +93,12 @@ fn main() -> Result<ExitCode> {
     if options.does("death") {
         // Then once more, when other hosts have connections of the dead host's slices.
         let drained = [Move::Drain(3), Move::Drain(1), Move::Resume(3)];
-        for (before, when) in [(&[][..], ""), (&drained, " whose slices others have connections of")] {
+        for (before, when) in [(&[][..], ""), (&drained, " whose slices have connections on other hosts")] {
             // The same number of connections in all.
             let crowds = 1 + before.len();
             let traffic = Traffic { load: options.load(options.connections / crowds), ..options.traffic() };
             let death = trial::death(&Plan::hosts(options.hosts), before, traffic)?;
-            say!("\ndeath of a host{when}: {death}");
+            say!("\nFailure of a host{when}: {death}");
             missed.extend(death.ensure_told(0).err().map(|error| error.to_string()));
         }
     }
@@ -109,7 +106,7 @@ fn main() -> Result<ExitCode> {
         missed.extend(queries(&options, &script)?);
     }
     for goal in &missed {
-        eprintln!("missed: {goal}");
+        eprintln!("Target missed: {goal}");
     }
     Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -117,7 +114,7 @@ fn main() -> Result<ExitCode> {
 fn moves(options: &Options, script: &Script) -> Result<Vec<String>> {
     let Options { connections, newcomers, hosts, seed, .. } = options;
     say!(
-        "{connections} connections, {newcomers} new ones a second, {hosts} hosts, {} moves (seed {seed})\n{HEADS}",
+        "{connections} connections, {newcomers} new ones per second, {hosts} hosts, {} operations (seed {seed})\n{HEADS}",
         script.moves.len()
     );
     let mut missed = Vec::new();
@@ -126,17 +123,17 @@ fn moves(options: &Options, script: &Script) -> Result<Vec<String>> {
         missed.extend(row.ensure_unnoticed().err().map(|error| error.to_string()));
         Ok(())
     })?;
-    say!("in the end: {report}");
+    say!("Final state: {report}");
     Ok(missed)
 }
 
 /// Queries sent and lost by kind of move.
 fn queries(options: &Options, script: &Script) -> Result<Vec<String>> {
-    say!("\n{} queries a second through {} moves", options.queries, script.moves.len());
+    say!("\n{} queries per second during {} operations", options.queries, script.moves.len());
     let mut by_kind: BTreeMap<Kind, (u32, u64, u64)> = BTreeMap::new();
     let mut missed = Vec::new();
     let calm = |counts| {
-        say!("{:<32} {counts}", "nothing");
+        say!("{:<32} {counts}", "baseline");
         Ok(())
     };
     trial::queries(&Plan::hosts(options.hosts), script, options.queries, calm, |row| {
@@ -170,7 +167,7 @@ fn cost(options: &Options) -> Result<()> {
         sleep(SPAN);
         let spent = at.elapsed().as_secs_f64();
         let percent = |now: Duration, then: Duration| now.saturating_sub(then).as_secs_f64() / spent * 100.0;
-        say!("\n{what}: the machine was busy for {:.1} % of one processor", percent(busy()?, machine));
+        say!("\n{what}: the machine used {:.1} % of one CPU", percent(busy()?, machine));
         say!("  {:<12} {:5.1} %", "agents", percent(of_agents(&lab)?, agents));
         for (name, now) in by_thread()? {
             let share = percent(now, threads.get(&name).copied().unwrap_or_default());
@@ -180,14 +177,14 @@ fn cost(options: &Options) -> Result<()> {
         }
         Ok(())
     };
-    measure("nothing but agents")?;
+    measure("Agents only")?;
     let crowd = Crowd::open_with(lab.clients(), options.traffic().load)?;
     measure(&format!("{} connections, a byte each way every {} ms", options.connections, options.every))?;
     say!("  {}", crowd.report());
     let newcomers = Newcomers::start(lab.clients(), options.newcomers, options.seed)?;
-    measure(&format!("and {} newcomers a second", options.newcomers))?;
+    measure(&format!("Plus {} new connections per second", options.newcomers))?;
     say!("  {}\n  {}", crowd.report(), newcomers.stop()?);
-    say!("  at the end: {}", crowd.close()?);
+    say!("  Final state: {}", crowd.close()?);
     Ok(())
 }
 

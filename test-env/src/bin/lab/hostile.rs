@@ -1,7 +1,7 @@
 //! Four hosts with the default timing on a machine with faults that are not theirs: no living host may be taken for dead or
 //! for unreached, no lease may lapse, no number may be lost or answered twice.
 //!
-//! Run by hand through `test-env/bench/hostile`.
+//! Run it with `test-env/bench/hostile`.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -9,7 +9,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use clap::{Parser, ValueEnum};
+use clap::{Args, ValueEnum};
 use onemac_test_env::flood::{Flood, Recording, Taps, junk};
 use onemac_test_env::hostile::{ForeignRules, Hogs, LogPipe, Pressure, Supervisor, Swapping, write_memory};
 use onemac_test_env::machine::backlog_drops;
@@ -30,8 +30,8 @@ const ADDRESSES: u32 = 5000;
 const PATIENCE: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Evil {
-    /// No fault, to compare with.
+enum Stressor {
+    /// No stress, as a baseline.
     Calm,
     /// Processes at every priority below the agent's.
     Hogs,
@@ -45,45 +45,43 @@ enum Evil {
     Junk,
     /// A foreign table of 5,000 addresses loaded and listed every second.
     Rules,
-    /// Half as much more memory written than the machine has; only if named.
+    /// Swapping, by writing 1.5 times the machine's memory. Not included by default.
     Swap,
 }
 
-impl Evil {
-    /// Evils if none is named: not `swap`, since a machine that swaps slows more than agents.
+impl Stressor {
+    /// Stressors if none is named: not `swap`, since a machine that swaps slows more than agents.
     const USUAL: [Self; 6] = [Self::Hogs, Self::Memory, Self::Logs, Self::Systemd, Self::Junk, Self::Rules];
 }
 
-/// Four hosts with the default timing on a hostile machine. Prints lapsed leases, false deaths, stalls, hosts
-/// begun anew, numbers lost and doubled, and what the agents took; goal 0 of each of the first six.
-#[derive(Parser)]
-#[command(name = "test-env/bench/hostile")]
-struct Options {
+/// Runs a cluster with default timing on an overloaded machine. No lease may expire, and no query may be lost or duplicated.
+#[derive(Args)]
+pub struct Options {
     /// Duration in seconds.
     #[arg(long, value_name = "N", default_value_t = 600, default_value_if("quick", "true", "20"))]
     seconds: u64,
     /// Run for 20 seconds only.
     #[arg(long)]
     quick: bool,
-    /// Run these evils together.
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Evil::USUAL)]
-    only: Vec<Evil>,
-    /// Run one evil after the other, in a new lab each.
+    /// Apply these stressors together.
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Stressor::USUAL)]
+    only: Vec<Stressor>,
+    /// Apply one stressor at a time, each in a new lab.
     #[arg(long)]
     each: bool,
-    /// Frames of junk a second.
+    /// Junk frames per second.
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     junk: u32,
-    /// Hosts of the cluster: one is struck, one is moved, one is asked.
+    /// Number of hosts.
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u8).range(3..))]
     hosts: u8,
-    /// Milliseconds between two numbers of a client.
+    /// Milliseconds between two queries of a client.
     #[arg(long, value_name = "MS", default_value_t = 100)]
     pause: u64,
-    /// Figures as JSON.
+    /// Print the results as JSON.
     #[arg(long)]
     json: bool,
-    /// Print the warnings of the logs.
+    /// Print the agents' logs.
     #[arg(long)]
     verbose: bool,
     /// Only write this many bytes of memory, again and again: `swap` starts this.
@@ -143,8 +141,8 @@ impl fmt::Display for Figures {
         let evils = if self.evils.is_empty() { "calm".to_owned() } else { self.evils.join("+") };
         writeln!(
             out,
-            "{evils}, {:.0} s: {} leases lapsed, {} false deaths, {} false yields, {} stalls, {} hosts begun anew, \
-             {} numbers of {} lost, {} doubled (goal 0 of each); in the end: {}",
+            "{evils}, {:.0} s: {} leases expired, {} hosts wrongly declared down, {} needless releases, {} stalls, \
+             {} hosts rejoined, {} of {} queries lost, {} duplicate replies (target 0 for each); final state: {}",
             self.seconds,
             self.leases_lapsed,
             self.false_deaths,
@@ -158,8 +156,8 @@ impl fmt::Display for Figures {
         )?;
         write!(
             out,
-            "  longest silence of a client {} ms; an agent took {:.1} % of a processor ({:.1} at most) and waited for one \
-             {:.1} % of the time; a processor stood still for at most {} ms; the machine dropped {} frames",
+            "  longest client outage {} ms; an agent used {:.1} % of a CPU (maximum {:.1} %) and waited for one \
+             {:.1} % of the time; longest machine stall {} ms; the machine dropped {} frames",
             self.longest_silence_ms,
             self.agent_cpu_percent,
             self.agent_cpu_percent_max,
@@ -171,14 +169,13 @@ impl fmt::Display for Figures {
     }
 }
 
-fn main() -> Result<ExitCode> {
-    let options = Options::parse();
+pub fn run(options: Options) -> Result<ExitCode> {
     if let Some(bytes) = options.write_memory {
         write_memory(bytes);
     }
     let _line = progress::show();
-    let evils = options.only.iter().filter(|evil| **evil != Evil::Calm);
-    let rounds: Vec<Vec<Evil>> = match options.each {
+    let evils = options.only.iter().filter(|evil| **evil != Stressor::Calm);
+    let rounds: Vec<Vec<Stressor>> = match options.each {
         true => std::iter::once(Vec::new()).chain(evils.map(|evil| vec![*evil])).collect(),
         false => vec![evils.copied().collect()],
     };
@@ -192,27 +189,27 @@ fn main() -> Result<ExitCode> {
         }
     }
     if !good {
-        eprintln!("the goal was missed");
+        eprintln!("the target was missed");
     }
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn named(evils: &[Evil]) -> Vec<String> {
-    let all = Evil::value_variants().iter().filter(|evil| evils.contains(evil));
+fn named(evils: &[Stressor]) -> Vec<String> {
+    let all = Stressor::value_variants().iter().filter(|evil| evils.contains(evil));
     all.filter_map(|evil| Some(evil.to_possible_value()?.get_name().to_owned())).collect()
 }
 
-fn measure(options: &Options, evils: &[Evil]) -> Result<Figures> {
-    let does = |evil: Evil| evils.contains(&evil);
+fn measure(options: &Options, evils: &[Stressor]) -> Result<Figures> {
+    let does = |evil: Stressor| evils.contains(&evil);
     be_nice(0)?;
     let lab = Lab::build(&Plan::hosts(options.hosts))?;
     lab.start_responders()?;
-    let earlier = does(Evil::Junk).then(|| earlier_run(&lab)).transpose()?;
+    let earlier = does(Stressor::Junk).then(|| earlier_run(&lab)).transpose()?;
     let taps = earlier.is_some().then(|| Taps::set(&lab)).transpose()?;
     let victim = lab.host(VICTIM);
-    let pipe = does(Evil::Logs).then(|| LogPipe::lay(&victim.agent_log_path())).transpose()?;
+    let pipe = does(Stressor::Logs).then(|| LogPipe::lay(&victim.agent_log_path())).transpose()?;
     let supervisor =
-        does(Evil::Systemd).then(|| Supervisor::listen(&victim.dir().join("notify"))).transpose()?;
+        does(Stressor::Systemd).then(|| Supervisor::listen(&victim.dir().join("notify"))).transpose()?;
     for host in lab.hosts() {
         let mut surroundings = Surroundings::default();
         if host.name() == victim.name() {
@@ -243,23 +240,23 @@ fn measure(options: &Options, evils: &[Evil]) -> Result<Figures> {
     let dropped = backlog_drops()?;
     let mut notes = Vec::new();
 
-    let hogs = does(Evil::Hogs).then(|| Hogs::start(&lab)).transpose()?;
-    let pressure = match does(Evil::Memory).then(|| Pressure::start(&lab)).transpose() {
+    let hogs = does(Stressor::Hogs).then(|| Hogs::start(&lab)).transpose()?;
+    let pressure = match does(Stressor::Memory).then(|| Pressure::start(&lab)).transpose() {
         Ok(pressure) => pressure,
         Err(error) => {
-            notes.push(format!("memory: NOT DONE: {error:#}"));
+            notes.push(format!("memory: NOT RUN: {error:#}"));
             None
         }
     };
     notes.extend(pressure.as_ref().map(|pressure| format!("memory: {}", pressure.what)));
-    let swapping = does(Evil::Swap).then(|| Swapping::start(&lab)).transpose()?;
+    let swapping = does(Stressor::Swap).then(|| Swapping::start(&lab)).transpose()?;
     pipe.as_ref().map(LogPipe::stall).transpose()?;
     if let Some(supervisor) = &supervisor {
         notes.push(format!("systemd: {} messages before it stalled", supervisor.heard()));
         supervisor.stall();
     }
     let flood = junk.map(|frames| Flood::start(lab.neighbour(), frames, options.junk)).transpose()?;
-    let rules = does(Evil::Rules).then(|| ForeignRules::start(&lab, ADDRESSES));
+    let rules = does(Stressor::Rules).then(|| ForeignRules::start(&lab, ADDRESSES));
     let mut orders = 0;
     let all_loose = Instant::now();
     let span = Duration::from_secs(options.seconds);
@@ -277,7 +274,7 @@ fn measure(options: &Options, evils: &[Evil]) -> Result<Figures> {
     let after = lab.hosts().iter().map(Usage::of_agent).collect::<Result<Vec<_>>>()?;
     let to = Instant::now();
     if let Some(flood) = flood {
-        notes.push(format!("junk: {} frames a second", flood.stop()?));
+        notes.push(format!("junk: {} frames per second", flood.stop()?));
     }
     if let Some(rules) = rules {
         let rounds = rules.stop()?;
@@ -298,7 +295,7 @@ fn measure(options: &Options, evils: &[Evil]) -> Result<Figures> {
     let machine_dropped = backlog_drops()? - dropped;
     // The evils that stall are still there: the hosts must agree in spite of them.
     let in_the_end = match lab.hosts().iter().find(|host| !answers(host)) {
-        Some(dumb) => format!("the agent of {} does not answer", dumb.name()),
+        Some(host) => format!("the agent of {} does not respond", host.name()),
         None => lab.settles_within(PATIENCE).map_or_else(|why| format!("{why:#}"), |()| "agreed".to_owned()),
     };
     // An agent that does not answer has not gone on.

@@ -1,0 +1,79 @@
+//! The demo and the benchmarks, as subcommands of one binary.
+//!
+//! The scripts `test-env/demo`, `test-env/upgrade` and `test-env/bench/*` install what a subcommand needs, build it and run it.
+
+mod connections;
+mod crowd;
+mod demo;
+mod failover;
+mod flood;
+mod forward;
+mod handover;
+mod healing;
+mod health;
+mod hostile;
+mod listing;
+mod queries;
+mod size;
+mod slices;
+mod soak;
+mod takeover;
+mod upgrade;
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::Parser;
+
+/// Runs onemac's demo and benchmarks in network namespaces. Needs root.
+#[derive(Parser)]
+#[command(name = "onemac-lab")]
+enum Command {
+    Connections(connections::Options),
+    Crowd(crowd::Options),
+    Demo(demo::Options),
+    Failover(failover::Options),
+    Flood(flood::Options),
+    Forward(forward::Options),
+    Handover(handover::Options),
+    Healing(healing::Options),
+    Health(health::Options),
+    Hostile(hostile::Options),
+    Listing(listing::Options),
+    Queries(queries::Options),
+    Size(size::Options),
+    Slices(slices::Options),
+    Soak(soak::Options),
+    Takeover(takeover::Options),
+    Upgrade(upgrade::Options),
+}
+
+fn main() -> ExitCode {
+    run(Command::parse()).unwrap_or_else(|error| {
+        eprintln!("Error: {error:#}");
+        ExitCode::FAILURE
+    })
+}
+
+fn run(command: Command) -> Result<ExitCode> {
+    let success = |()| ExitCode::SUCCESS;
+    match command {
+        Command::Connections(options) => connections::run(options),
+        Command::Crowd(options) => crowd::run(options).map(success),
+        Command::Demo(options) => Ok(demo::run(options)),
+        Command::Failover(options) => failover::run(options).map(success),
+        Command::Flood(options) => flood::run(options).map(success),
+        Command::Forward(options) => forward::run(options).map(success),
+        Command::Handover(options) => handover::run(options).map(success),
+        Command::Healing(options) => healing::run(options).map(success),
+        Command::Health(options) => health::run(options).map(success),
+        Command::Hostile(options) => hostile::run(options),
+        Command::Listing(options) => listing::run(options).map(success),
+        Command::Queries(options) => queries::run(options).map(success),
+        Command::Size(options) => size::run(options).map(success),
+        Command::Slices(options) => slices::run(options).map(success),
+        Command::Soak(options) => soak::run(options),
+        Command::Takeover(options) => takeover::run(options).map(success),
+        Command::Upgrade(options) => upgrade::run(options),
+    }
+}
