@@ -176,7 +176,7 @@ declared_path() {
     echo "$path"
 }
 
-BUILD_PACKAGES=(build-essential pkg-config libnftnl-dev libmnl-dev)
+BUILD_PACKAGES=(build-essential pkg-config libnftnl-dev libmnl-dev libssl-dev)
 # coreutils: stdbuf, timeout; util-linux: setpriv, chrt; mount: mount, umount; iproute2: ip, bridge, ss.
 LAB_PACKAGES=(coreutils util-linux mount iproute2 nftables knot knot-dnsutils)
 # Besides, for tests and bench.
@@ -185,7 +185,7 @@ LAB_PACKAGES=(coreutils util-linux mount iproute2 nftables knot knot-dnsutils)
 # tmux and chromium-headless-shell: what `onemac top` and the page show.
 # shellcheck disable=SC2034 # used by test-env/test
 TEST_PACKAGES=(
-    clang hostname
+    clang hostname psmisc
     conntrack iptables iputils-ping dnsperf systemd ufw procps firewalld dbus-daemon openssl curl
     nsd bind9 bind9-utils pdns-server pdns-backend-bind unbound nginx postfix rsyslog wireguard-tools wireguard-go
     ipvsadm keepalived bird2 prometheus

@@ -16,7 +16,7 @@ concurrency:
   cancel-in-progress: true
 
 env:
-  BUILD_PACKAGES: build-essential pkg-config libnftnl-dev libmnl-dev
+  BUILD_PACKAGES: build-essential pkg-config libnftnl-dev libmnl-dev libssl-dev
 
 jobs:
   unprivileged:
