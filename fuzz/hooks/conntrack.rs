@@ -1,0 +1,14 @@
+//! Entry point for fuzzing the conntrack parser. Compiled into `onemac-rules` with `--cfg fuzzing` only.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::{Lost, connection, sent_to};
+
+/// Parses `data` as the attributes of a conntrack entry.
+pub fn entry(data: &[u8]) {
+    let vip = IpAddr::from([192, 0, 2, 53]);
+    let _ =
+        connection(data, Duration::from_secs(1 << 30)).and_then(|connection| connection.asking_at(&[vip]));
+    let _ = sent_to(data, &[vip], &[Lost { address: vip, port: None, all: true }]);
+}
