@@ -1,5 +1,5 @@
-//! The parts of a release agree with each other.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
+//! Checks that the parts of a release are consistent.
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,17 +13,17 @@ fn read(file: &str) -> String {
     fs::read_to_string(root().join(file)).unwrap()
 }
 
-/// `Cargo.toml` names the version, and the first heading of the changes names the same one, released or not.
+/// The version in `Cargo.toml` is either the newest release in the changelog, or the one that its Unreleased section announces.
 #[test]
-fn program_package_and_changes_name_the_same_version() {
+fn binary_package_and_changelog_have_the_same_version() {
     let version = env!("CARGO_PKG_VERSION");
-    let changes = read("CHANGELOG.md");
-    let headings: Vec<&str> = changes.lines().filter_map(|line| line.strip_prefix("## ")).collect();
-    let named = [version.to_owned(), format!("Unreleased ({version})")];
+    let changelog = read("CHANGELOG.md");
+    let headings: Vec<&str> = changelog.lines().filter_map(|line| line.strip_prefix("## ")).collect();
+    let newest_release = headings.iter().find(|heading| **heading != "[Unreleased]").unwrap();
+    let announcement = format!("## [Unreleased]\n\nThese changes will be released as {version}.\n");
     assert!(
-        named.iter().any(|named| headings[0] == named),
-        "CHANGELOG.md begins with {:?}, not {named:?}",
-        headings[0]
+        newest_release.starts_with(&format!("[{version}] - ")) || changelog.contains(&announcement),
+        "the newest release in CHANGELOG.md is {newest_release}, and the Unreleased section does not announce {version}"
     );
     assert_eq!(headings.len(), headings.iter().collect::<BTreeSet<_>>().len(), "{headings:?}");
     let debian = read("agent/debian/changelog");
@@ -31,7 +31,7 @@ fn program_package_and_changes_name_the_same_version() {
     assert!(first.starts_with(&format!("onemac ({version}-")), "debian/changelog begins with {first}");
 }
 
-/// The package has every example at the place to which its pages link.
+/// The package installs every example at the path that the manual links to.
 #[test]
 fn the_package_has_every_example() {
     let manifest = read("agent/Cargo.toml");
