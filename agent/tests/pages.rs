@@ -1,9 +1,11 @@
-//! README, CHANGELOG and docs: their links work, in the package too, their paths exist, and their commands are accepted.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
+//! Checks the README, the changelog and the manual: links resolve (also in the package), the paths that they mention exist,
+//! their commands parse, and the quick start works.
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use clap::Parser;
 use clap::error::ErrorKind;
@@ -12,7 +14,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().unwrap()
 }
 
-/// The pages by their paths below the root, with their text.
+/// Returns the path (relative to the repository root) and the text of every page.
 fn pages() -> Vec<(PathBuf, String)> {
     let mut pages = vec![PathBuf::from("README.md"), PathBuf::from("CHANGELOG.md")];
     for folder in ["docs", "docs/getting-started", "docs/how-to", "docs/reference", "docs/internals"] {
@@ -25,7 +27,7 @@ fn pages() -> Vec<(PathBuf, String)> {
     pages.into_iter().map(read).collect()
 }
 
-/// The lines inside the blocks of code, or those outside.
+/// Returns the lines that are inside fenced code blocks, or those that are outside.
 fn lines(text: &str, of_code: bool) -> impl Iterator<Item = &str> {
     let mut code = false;
     text.lines().filter(move |line| {
@@ -35,14 +37,14 @@ fn lines(text: &str, of_code: bool) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The targets of a page's links to other files of the project or to headings.
+/// Returns the targets of a page's links, except for external ones.
 fn links(text: &str) -> Vec<&str> {
     let targets = lines(text, false).flat_map(|line| line.split("](").skip(1));
     let targets = targets.map(|rest| rest.split(')').next().unwrap());
     targets.filter(|target| !target.starts_with("http")).collect()
 }
 
-/// The names by which links find a page's headings.
+/// Returns the anchors of a page's headings.
 fn anchors(text: &str) -> BTreeSet<String> {
     let headings = lines(text, false).filter(|line| line.starts_with('#'));
     let anchor = |heading: &str| -> String {
@@ -54,7 +56,7 @@ fn anchors(text: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn no_link_is_dead_nor_in_the_package() {
+fn links_resolve_in_the_repository_and_in_the_package() {
     // Each asset: its folder in the project, its file name or pattern, and its folder in the package.
     let manifest = fs::read_to_string(root().join("agent/Cargo.toml")).unwrap();
     let assets: Vec<(PathBuf, String, String)> = manifest
@@ -100,9 +102,9 @@ fn no_link_is_dead_nor_in_the_package() {
     assert!(found > 100, "{found}");
 }
 
-/// Paths as they stand in running text and in front of commands.
+/// Covers paths in inline code and at the start of a command line.
 #[test]
-fn every_file_that_a_page_names_is_there() {
+fn mentioned_files_exist() {
     let mut found = 0;
     for (page, text) in pages() {
         let quoted = lines(&text, false).flat_map(|line| line.split('`').skip(1).step_by(2));
@@ -120,11 +122,13 @@ fn every_file_that_a_page_names_is_there() {
 }
 
 #[test]
-fn every_command_of_the_pages_can_be_typed() {
+fn documented_commands_parse() {
     let (mut found, mut wrong) = (0, String::new());
     for (page, text) in pages() {
         let quoted = lines(&text, false).flat_map(|line| line.split('`').skip(1).step_by(2));
-        let typed = text.lines().map(str::trim).filter(|line| !line.contains('`'));
+        // Only code blocks count, because a sentence can start with "onemac" too.
+        let indented = lines(&text, false).filter(|line| line.starts_with("    "));
+        let typed = lines(&text, true).chain(indented).map(str::trim).filter(|line| !line.contains('`'));
         for command in typed.chain(quoted).filter(|line| line.starts_with("onemac ")) {
             let command = command.split(['#', '|', '&', '>']).next().unwrap().replace("CLIENT", "192.0.2.1");
             let Err(error) = onemac::cli::Cli::try_parse_from(command.split_whitespace()) else {
@@ -147,7 +151,7 @@ fn every_command_of_the_pages_can_be_typed() {
 
 /// Other programs read these keys.
 #[test]
-fn every_key_of_the_status_is_explained() {
+fn status_keys_are_documented() {
     let source = fs::read_to_string(root().join("agent/src/messages.rs")).unwrap();
     let page = fs::read_to_string(root().join("docs/reference/status.md")).unwrap();
     let (_, shown) = source.split_once("\npub struct Status {").unwrap();
@@ -192,4 +196,29 @@ fn files_and_variables_are_listed() {
     for name in found {
         assert!(page.contains(&format!("`{name}`")), "docs/reference/files.md does not list {name}");
     }
+}
+
+#[test]
+fn index_links_to_every_page() {
+    let index = fs::read_to_string(root().join("docs/README.md")).unwrap();
+    let linked: BTreeSet<PathBuf> = links(&index).iter().map(|link| Path::new("docs").join(link)).collect();
+    for (page, _) in pages() {
+        let is_manual_page = page.starts_with("docs") && page != Path::new("docs/README.md");
+        assert!(
+            !is_manual_page || linked.contains(&page),
+            "docs/README.md has no link to {}",
+            page.display()
+        );
+    }
+}
+
+/// Runs the README's commands on two hosts with nginx, and compares the output that it quotes with the real output.
+#[test]
+#[ignore = "needs root"]
+fn readme_quick_start_works() {
+    let mut script = Command::new("python3");
+    script.arg("-B").arg(root().join("docs/tools/quickstart.py")).arg(env!("CARGO_BIN_EXE_onemac"));
+    let output = script.output().unwrap();
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{stdout}{stderr}");
 }

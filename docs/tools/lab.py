@@ -1,0 +1,118 @@
+"""The network of the README's quick start, built from namespaces: two hosts, a switch, and a router with clients behind it."""
+
+import contextlib
+import os
+import pathlib
+import shlex
+import signal
+import subprocess
+import time
+from collections.abc import Callable
+
+ADDRESSES = {"router": "192.0.2.1", "web1": "192.0.2.11", "web2": "192.0.2.12"}
+CLIENT_NETWORK = "198.51.100.0/24"
+# Generous, because a busy machine must not make the test fail.
+TIMEOUT_S = 90
+
+
+def wait_for(what: str, condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise SystemExit(f"timed out waiting for {what}")
+        time.sleep(0.2)
+
+
+class Machine:
+    """A set of network, mount, UTS and PID namespaces. Killing its init process removes everything in them."""
+
+    def __init__(self, name: str, directory: pathlib.Path) -> None:
+        self.name = name
+        self.directory = directory
+        self.etc = directory / name
+        self.etc.mkdir(exist_ok=True)
+        self.services: dict[str, subprocess.Popen[bytes]] = {}
+        # Init reads from a pipe, so the machine also disappears if this script is killed.
+        self.holder = subprocess.Popen(
+            ["unshare", "--net", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]
+            + ["sh", "-c", "echo ready && exec cat"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+        )
+        if not self.holder.stdout or not self.holder.stdout.readline():
+            raise SystemExit("cannot create namespaces: run this script as root")
+        self.init = int(pathlib.Path(f"/proc/{self.holder.pid}/task/{self.holder.pid}/children").read_text())
+        self.run(f"hostname {name} && ip link set lo up")
+
+    def command(self, line: str) -> list[str]:
+        """Returns the arguments that run a shell command here, with a private directory in place of /etc/onemac."""
+        line = line.replace("/etc/onemac", str(self.etc))
+        return ["nsenter", f"--target={self.init}", "--net", "--mount", "--uts", "--pid", "sh", "-c", line]
+
+    def attempt(self, line: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(self.command(line), capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+
+    def run(self, line: str) -> str:
+        result = self.attempt(line)
+        if result.returncode != 0:
+            raise SystemExit(f"{self.name}: `{line}` failed:\n{result.stdout}{result.stderr}")
+        return result.stdout
+
+    def start(self, service: str) -> None:
+        """Stands in for `systemctl start`."""
+        line = {
+            "nginx": "nginx -g 'daemon off;'",
+            "onemac": "onemac run --config /etc/onemac/cluster.yaml",
+        }[service]
+        with (self.directory / f"{self.name}.log").open("ab") as log:
+            command = self.command(f"echo $$ >/run/{service}.service && exec {line}")
+            self.services[service] = subprocess.Popen(command, stdout=log, stderr=log)
+        ready = {"nginx": "curl --silent http://127.0.0.1/", "onemac": "onemac status"}[service]
+        wait_for(f"{service} on {self.name}", lambda: self.attempt(ready).returncode == 0)
+
+    def stop(self, service: str) -> None:
+        """Stands in for `systemctl stop`."""
+        self.run(f"kill $(cat /run/{service}.service)")
+        self.services.pop(service).wait(TIMEOUT_S)
+
+    def power_off(self) -> None:
+        if self.holder.poll() is None:
+            os.kill(self.init, signal.SIGKILL)
+        for process in [*self.services.values(), self.holder]:
+            process.wait(TIMEOUT_S)
+
+
+class Lab:
+    def __init__(self, directory: pathlib.Path, cleanup: contextlib.ExitStack) -> None:
+        self.directory = directory
+        self.cleanup = cleanup
+        self.machines: dict[str, Machine] = {}
+        self.switch = self.create("switch")
+        self.switch.run("ip link add br0 up type bridge")
+        # Every address in the clients' network is local to the router, so that it can act as any client.
+        self.boot("router").run(f"ip route add local {CLIENT_NETWORK} dev lo")
+
+    def create(self, name: str) -> Machine:
+        machine = self.machines[name] = Machine(name, self.directory)
+        self.cleanup.callback(machine.power_off)
+        return machine
+
+    def boot(self, name: str) -> Machine:
+        machine = self.create(name)
+        port = f"port{machine.init}"
+        number = list(ADDRESSES).index(name) + 1
+        # This does not enter the switch's PID namespace, in which the machine's PID would be unknown.
+        add = f"ip link add {port} up master br0 type veth peer name eth0 address 02:00:00:00:00:0{number} netns {machine.init}"
+        subprocess.run(["nsenter", f"--target={self.switch.init}", "--net", *shlex.split(add)], check=True)
+        machine.run(f"ip address add {ADDRESSES[name]}/24 dev eth0 && ip link set eth0 up")
+        if name != "router":
+            machine.run(f"ip route add default via {ADDRESSES['router']}")
+            for path in ["/run", "/var/www/html", "/var/log/nginx", "/var/lib/nginx"]:
+                machine.run(f"mount -t tmpfs -o mode=755 tmpfs {path}")
+        return machine
+
+    def cut_power(self, name: str) -> None:
+        # The link goes down first, so that the dying processes cannot notify anyone.
+        self.switch.run(f"ip link set port{self.machines[name].init} down")
+        self.machines[name].power_off()

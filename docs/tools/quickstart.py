@@ -1,0 +1,167 @@
+#!/usr/bin/env python3
+"""Runs the README's quick start on two hosts in network namespaces, and then cuts the power of one of them.
+
+The config file and the commands are read from the README. The script fails if a command fails, if clients are not
+served as the README says, or if the quoted `onemac status` output differs from the real output.
+With --write, it instead updates that output in the README and draws docs/failover.svg.
+
+The hosts have no systemd, apt or sshd, so those commands are emulated here. test-env/package tests the real package
+and its systemd unit. Needs root, nginx and curl.
+"""
+
+import argparse
+import contextlib
+import difflib
+import json
+import os
+import pathlib
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+
+import chart
+from lab import TIMEOUT_S, Lab, Machine, wait_for
+
+TOOLS = pathlib.Path(__file__).resolve().parent
+README = TOOLS.parent.parent / "README.md"
+VIP = "192.0.2.80"
+# The secret, and so the client hash, is random. With this many clients, both hosts are sure to get some.
+CLIENTS = [f"198.51.100.{number}" for number in range(1, 33)]
+CHARTED_CLIENTS = CLIENTS[:12]
+BOTH = {"web1", "web2"}
+# The first line of a block of commands says where to run it.
+PLACES = {"# on both hosts": sorted(BOTH), "# on web1": ["web1"], "# on web2": ["web2"], "# on a client": ["router"]}
+
+
+def execute(lab: Lab, machine: Machine, line: str) -> None:
+    print(f"{machine.name}# {line}", flush=True)
+    match line.split():
+        case ["apt", "install", "nginx", "./onemac_*.deb"]:
+            machine.start("nginx")
+        case ["systemctl", "start", service]:
+            machine.start(service)
+        case ["systemctl", "stop", service]:
+            machine.stop(service)
+        case ["scp", "-p", *files, destination]:
+            host, directory = destination.split(":")
+            machine.run(f"cp -p {' '.join(files)} {directory.replace('/etc/onemac', str(lab.machines[host].etc))}")
+        case _:
+            machine.run(line)
+
+
+def wait_until_served_by(lab: Lab, hosts: set[str]) -> None:
+    """Waits until every client gets a reply, and the replies come from exactly these hosts."""
+    fetch = f"curl --silent --max-time 2 --interface $client http://{VIP}/"
+    loop = f"for client in {' '.join(CLIENTS)}; do {fetch} || {{ echo none; break; }}; done"
+    wait_for(f"replies from {sorted(hosts)}", lambda: set(lab.machines["router"].run(loop).split()) == hosts)
+
+
+def normalise(status: str) -> list[str]:
+    """Masks what differs from run to run: durations, view IDs and conntrack usage."""
+    status = re.sub(r"[\d.]+ m?s\b|\b[0-9a-f]{8}\b", "N", status)
+    lines = [re.sub(r"\d+", "N", line) if "conntrack" in line.lower() else line for line in status.splitlines()]
+    return [" ".join(line.split()) for line in lines]
+
+
+def check_output(machine: Machine, command: str, quoted: str) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while (real := normalise(machine.run(command))) != normalise(quoted):
+        if time.monotonic() > deadline:
+            diff = "\n".join(difflib.unified_diff(normalise(quoted), real, "README.md", command, lineterm=""))
+            raise SystemExit(f"{diff}\nThe README is out of date. Run docs/tools/quickstart.py --write to update it.")
+        time.sleep(0.5)
+
+
+def quick_start(lab: Lab, write: bool) -> None:
+    readme = README.read_text()
+    section = readme.split("\n## Quick start\n")[1].split("\n## ")[0]
+    outputs = 0
+    for block in re.finditer(r"```(\w+)\n(.*?)```", section, re.DOTALL):
+        language, body = block.groups()
+        first, _, rest = body.partition("\n")
+        if language == "yaml":
+            (lab.machines["web1"].etc / "cluster.yaml").write_text(body)
+        elif language == "console":
+            wait_until_served_by(lab, {host for host in BOTH if "nginx" in lab.machines[host].services})
+            host, command = first.split("# ")
+            outputs += 1
+            if write:
+                # Give handovers time to finish, so that the output shows the steady state.
+                time.sleep(5)
+                before, _, after = readme.rpartition(block[0]) if outputs > 1 else readme.partition(block[0])
+                readme = f"{before}```console\n{first}\n{lab.machines[host].run(command)}```{after}"
+            else:
+                check_output(lab.machines[host], command, rest)
+        elif body != "test-env/package --build\n":
+            for host in PLACES[first]:
+                for line in rest.splitlines():
+                    execute(lab, lab.machines[host], line)
+    if outputs != 2:
+        raise SystemExit(f"expected the README to quote two outputs, but found {outputs}")
+    wait_until_served_by(lab, BOTH)
+    if write:
+        README.write_text(readme)
+
+
+def restart_web2(lab: Lab) -> None:
+    web2 = lab.boot("web2")
+    web2.run("hostname > /var/www/html/index.html")
+    web2.start("nginx")
+    web2.start("onemac")
+
+
+def check_failover(lab: Lab) -> None:
+    lab.cut_power("web2")
+    wait_until_served_by(lab, {"web1"})
+    restart_web2(lab)
+    wait_until_served_by(lab, BOTH)
+
+
+def record_failover(lab: Lab) -> str:
+    """Returns a chart of the clients' requests while web2 fails and comes back."""
+    command = lab.machines["router"].command(f"{sys.executable} {TOOLS}/clients.py {VIP} {' '.join(CHARTED_CLIENTS)}")
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as clients:
+        time.sleep(2.5)
+        events = [(time.monotonic(), "web2 loses power")]
+        lab.cut_power("web2")
+        time.sleep(3.5)
+        events.append((time.monotonic(), "web2 starts again"))
+        restart_web2(lab)
+        time.sleep(3.5)
+        samples = json.loads(clients.communicate()[0])
+    return chart.draw(samples, events)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("binary", type=pathlib.Path, help="the onemac binary, for example target/debug/onemac")
+    parser.add_argument("--write", action="store_true", help="update the README and docs/failover.svg")
+    arguments = parser.parse_args()
+    for program in ["nginx", "curl"]:
+        if not shutil.which(program):
+            raise SystemExit(f"{program} is not installed")
+    with contextlib.ExitStack() as cleanup:
+        directory = pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+        (directory / "onemac").symlink_to(arguments.binary.resolve(strict=True))
+        os.environ["PATH"] = f"{directory}:{os.environ['PATH']}"
+        os.umask(0o022)
+        lab = Lab(directory, cleanup)
+        try:
+            for host in sorted(BOTH):
+                lab.boot(host)
+            quick_start(lab, arguments.write)
+            if arguments.write:
+                (TOOLS.parent / "failover.svg").write_text(record_failover(lab))
+            else:
+                check_failover(lab)
+        except SystemExit:
+            for log in sorted(directory.glob("*.log")):
+                print(f"--- {log.name}", *log.read_text().splitlines()[-20:], sep="\n", flush=True)
+            raise
+
+
+if __name__ == "__main__":
+    main()
