@@ -1,8 +1,8 @@
-//! The project's own pages as roff: headings, paragraphs, lists, tables and blocks of code, as far as these pages use them.
+//! Converts Markdown to roff. It supports only what the manual uses: headings, paragraphs, lists, tables and code blocks.
 
 use std::fmt::Write as _;
 
-/// A page without its title and its first heading's level: the text of a manual page.
+/// Converts a whole page, omitting its title. Second-level headings become sections.
 pub(super) fn page(markdown: &str) -> String {
     let mut roff = String::new();
     let mut lines = markdown.lines().skip(1).peekable();
@@ -42,20 +42,20 @@ pub(super) fn page(markdown: &str) -> String {
     roff
 }
 
-/// The table of a page whose first line begins with `header`.
+/// Converts the table whose header row starts with `header`.
 pub(super) fn table(markdown: &str, header: &str) -> String {
     let rows = markdown.lines().skip_while(|line| !line.starts_with(header));
     items(&rows.take_while(|line| line.starts_with('|')).collect::<Vec<_>>())
 }
 
-/// The row about a file, out of any table of a page.
+/// Converts the table row that describes `file`.
 pub(super) fn row(markdown: &str, file: &str) -> String {
     let begins = format!("| `{file}`");
     let found = markdown.lines().find(|line| line.starts_with(&begins));
     found.map(|row| items(&["| | |", "|---|---|", row])).unwrap_or_default()
 }
 
-/// Text as it stands.
+/// Formats text as a literal example block.
 pub(super) fn verbatim(text: &str) -> String {
     format!(
         ".PP\n.EX\n{}.EE\n",
@@ -63,8 +63,8 @@ pub(super) fn verbatim(text: &str) -> String {
     )
 }
 
-/// The rows of a table behind its header and the line below it: the first cell, and indented the others. A column whose
-/// name is "Value" comes first, without that name.
+/// Converts a table to a tagged list. The first cell of a row is the tag. The "Value" column follows without a label, and
+/// the other columns are labelled with their headers.
 fn items(rows: &[&str]) -> String {
     let cells = |row: &str| -> Vec<String> {
         row.trim_matches('|').split('|').map(|cell| cell.trim().to_owned()).collect()
@@ -78,7 +78,7 @@ fn items(rows: &[&str]) -> String {
             header.iter().map(String::as_str).zip(row.iter().map(String::as_str)).skip(1).collect();
         let value = named.iter().filter(|(name, _)| *name == "Value" || named.len() == 1);
         let others = named.iter().filter(|(name, _)| *name != "Value" && named.len() > 1);
-        let said: Vec<String> = value
+        let output: Vec<String> = value
             .map(|(_, cell)| (*cell).to_owned())
             .chain(others.filter(|(_, cell)| !cell.is_empty()).map(|(name, cell)| match *cell {
                 "required" => "Required".into(),
@@ -87,17 +87,17 @@ fn items(rows: &[&str]) -> String {
             .filter(|cell| !cell.is_empty())
             .map(|cell| if cell.ends_with('.') { cell } else { cell + "." })
             .collect();
-        let _ = writeln!(roff, ".TP\n{}\n{}", inline(&row[0]), inline(&said.join(" ")));
+        let _ = writeln!(roff, ".TP\n{}\n{}", inline(&row[0]), inline(&output.join(" ")));
     }
     roff
 }
 
-/// Text without marks for code, emphasis and links.
+/// Strips code, emphasis and link markup.
 fn plain(text: &str) -> String {
     links(text).replace("**", "").replace('`', "")
 }
 
-/// A line of running text: code and strong text are bold, links are their text.
+/// Converts inline markup: code and strong text become bold, and links are replaced by their text.
 fn inline(text: &str) -> String {
     let mut roff = String::new();
     for (index, part) in text.split('`').enumerate() {
@@ -113,29 +113,29 @@ fn inline(text: &str) -> String {
     escape_begin(links(&roff))
 }
 
-/// A link is its text.
+/// Replaces each link with its text.
 fn links(text: &str) -> String {
-    let mut said = String::new();
+    let mut output = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("](") {
         let Some((kept, name)) = before.rsplit_once('[') else {
-            said += before;
-            said += "](";
+            output += before;
+            output += "](";
             rest = after;
             continue;
         };
-        said += kept;
-        said += name;
+        output += kept;
+        output += name;
         rest = after.split_once(')').map_or("", |(_, rest)| rest);
     }
-    said + rest
+    output + rest
 }
 
 fn escape(text: &str) -> String {
     text.replace('\\', "\\e").replace('-', "\\-")
 }
 
-/// A line that begins with a dot or an apostrophe would be a request.
+/// Escapes a leading dot or apostrophe, which roff would interpret as a request.
 fn escape_begin(line: String) -> String {
     if line.starts_with(['.', '\'']) { format!("\\&{line}") } else { line }
 }

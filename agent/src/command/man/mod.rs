@@ -1,5 +1,5 @@
-//! `onemac man`: a manual page for each command, from the table that parses it, and onemac.yaml(5), from the page about
-//! the definition.
+//! `onemac man`: generates a man page for each command from the clap definitions, and onemac.yaml(5) from the
+//! configuration reference.
 
 mod markdown;
 
@@ -17,13 +17,13 @@ use crate::failure::{Failure, Result};
 const CONFIGURATION: &str = include_str!("../../../../docs/reference/configuration.md");
 const FILES: &str = include_str!("../../../../docs/reference/files.md");
 
-/// The name of the page about the definition, as `onemac man` takes it.
-const DEFINITION: &str = "onemac.yaml";
+/// The argument of `onemac man` that selects the page about the config file.
+const CONFIG_PAGE: &str = "onemac.yaml";
 
-/// Name of the control socket in the page about files, below the run directory.
+/// The control socket as [`FILES`] lists it, relative to the run directory.
 const SOCKET: &str = "control.sock";
 
-/// A manual page in roff.
+/// A man page in roff format.
 struct Page {
     file: String,
     text: Vec<u8>,
@@ -40,27 +40,26 @@ pub fn man(words: &[String], to: Option<&Path>) -> Result<()> {
         return Ok(());
     }
     let file = match words {
-        [name] if name == DEFINITION => format!("{DEFINITION}.5"),
+        [name] if name == CONFIG_PAGE => format!("{CONFIG_PAGE}.5"),
         _ => {
             let words: Vec<&str> = ["onemac"].into_iter().chain(words.iter().map(String::as_str)).collect();
             format!("{}.8", words.join("-"))
         }
     };
-    let page = pages
-        .iter()
-        .find(|page| page.file == file)
-        .ok_or_else(|| usage!("there is no command `{}`; `onemac --help` lists them", words.join(" ")))?;
+    let page = pages.iter().find(|page| page.file == file).ok_or_else(|| {
+        usage!("there is no command `{}`; run `onemac --help` for a list of commands", words.join(" "))
+    })?;
     stdout().write_all(&page.text).map_err(Failure::failed)
 }
 
-/// The pages of `onemac`, of each command, also of the second level, and of the definition.
+/// Returns the pages for the config file, for `onemac` itself, and for every command and subcommand.
 fn pages() -> std::io::Result<Vec<Page>> {
     let mut all = Cli::command().disable_help_subcommand(true);
     all.build();
-    let below =
+    let commands =
         all.get_subcommands().flat_map(|command| [command].into_iter().chain(command.get_subcommands()));
-    let mut pages = vec![definition()];
-    for command in [&all].into_iter().chain(below) {
+    let mut pages = vec![config_page()];
+    for command in [&all].into_iter().chain(commands) {
         pages.push(page(command)?);
     }
     Ok(pages)
@@ -81,12 +80,12 @@ fn page(command: &Command) -> std::io::Result<Page> {
     if command.has_subcommands() {
         man.render_subcommands_section(&mut text)?;
     }
-    text.extend(closing(command).into_bytes());
+    text.extend(trailing_sections(command).into_bytes());
     Ok(Page { file: man.get_filename(), text })
 }
 
-/// Sections after the options: examples, files, environment, exit codes, other pages.
-fn closing(command: &Command) -> String {
+/// Returns the sections that follow the options: examples, files, environment, exit status and "see also".
+fn trailing_sections(command: &Command) -> String {
     let name = command.get_display_name().unwrap_or("onemac");
     let words = name.strip_prefix("onemac").unwrap_or_default().replace('-', " ");
     let mut text = String::new();
@@ -95,10 +94,10 @@ fn closing(command: &Command) -> String {
     }
     if name == "onemac" {
         for (heading, header) in [
-            ("FILES", "| file |"),
-            ("RUN DIRECTORY", "| in the run directory |"),
-            ("ENVIRONMENT", "| variable |"),
-            ("EXIT STATUS", "| exit code |"),
+            ("FILES", "| File |"),
+            ("RUN DIRECTORY", "| Entry |"),
+            ("ENVIRONMENT", "| Variable |"),
+            ("EXIT STATUS", "| Exit code |"),
         ] {
             let _ = write!(text, ".SH \"{heading}\"\n{}", markdown::table(FILES, header));
         }
@@ -134,17 +133,41 @@ fn closing(command: &Command) -> String {
         others.extend(["nft(8)", "systemctl(1)"].map(String::from));
     }
     let _ = write!(text, ".SH \"SEE ALSO\"\n{}\n", others.join(", ").replace('-', "\\-"));
-    text + ".PP\nThe manual is in /usr/share/doc/onemac/.\n"
+    text + ".PP\nThe full manual starts at /usr/share/doc/onemac/docs/README.md.\n"
 }
 
-fn definition() -> Page {
+fn config_page() -> Page {
     let text = format!(
-        ".TH onemac.yaml 5 \"\" \"{}\"\n.SH NAME\nonemac.yaml \\- the definition of a cluster\n.SH DESCRIPTION\n{}\
+        ".TH onemac.yaml 5 \"\" \"{}\"\n.SH NAME\nonemac.yaml \\- configuration file for a onemac cluster\n.SH DESCRIPTION\n{}\
          .SH FILES\n{}{}.SH \"SEE ALSO\"\nonemac(8), onemac\\-check(8), onemac\\-reload(8)\n",
         source(),
         markdown::page(CONFIGURATION),
         markdown::row(FILES, "/etc/onemac/cluster.yaml"),
         markdown::row(FILES, "/etc/onemac/example.yaml"),
     );
-    Page { file: format!("{DEFINITION}.5"), text: text.into_bytes() }
+    Page { file: format!("{CONFIG_PAGE}.5"), text: text.into_bytes() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// These sections are looked up by table header or file name, so an edit to the manual could silently empty them.
+    #[test]
+    fn sections_copied_from_the_manual_are_not_empty() {
+        let mut checked = 0;
+        for page in pages().unwrap() {
+            let text = String::from_utf8(page.text).unwrap();
+            for section in text.split("\n.SH ").skip(1) {
+                let (heading, body) = section.split_once('\n').unwrap_or((section, ""));
+                if ["FILES", "RUN DIRECTORY", "ENVIRONMENT", "EXIT STATUS"]
+                    .contains(&heading.trim_matches('"'))
+                {
+                    assert!(body.starts_with(".TP\n"), "{}: section {heading} is empty", page.file);
+                    checked += 1;
+                }
+            }
+        }
+        assert!(checked > 10, "{checked}");
+    }
 }
