@@ -14,18 +14,22 @@ pub mod complete;
 pub mod examples;
 mod instance;
 
-/// Many Linux servers, one IP address, one MAC address, nobody in charge.
+/// Highly available, active-active virtual IP for Linux.
 ///
-/// Every host of the cluster sees every packet for the shared address, hashes the client, and accepts or
-/// drops by itself. Hosts find each other by gossip and divide a dead host's share.
+/// All hosts in a cluster share a virtual IP (VIP) and one MAC address. Every host receives every packet for the VIP,
+/// hashes the client address to a slice, and accepts the packet only if it owns that slice. When a host fails, the
+/// others take over its slices.
 #[derive(Debug, Parser)]
 #[command(name = "onemac", version = VERSION.as_str(), max_term_width = 110)]
-#[command(after_help = "Exit codes: 0 done, 1 failed, 2 wrong usage or configuration, 3 no agent there.")]
+#[command(
+    after_help = "Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 no agent running."
+)]
 pub struct Cli {
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
-    /// Which of several agents on this host: the defaults become /etc/onemac/NAME.yaml and /run/onemac@NAME.
+    /// Select one of several agents on this host; changes the default paths to /etc/onemac/NAME.yaml and
+    /// /run/onemac@NAME.
     #[arg(long, short, global = true, value_name = "NAME", value_parser = crate::instance::name)]
     pub instance: Option<String>,
 }
@@ -49,10 +53,10 @@ fn client_address(text: &str) -> Result<IpAddr, String> {
         .map_err(|_| "expected an IP address such as 198.51.100.7 or 2001:db8::7, without a port".into())
 }
 
-/// Which agent to ask.
+/// Selects the agent.
 #[derive(Args, Debug)]
 pub struct RunDir {
-    /// The run directory of the agent.
+    /// The agent's run directory, which contains its control socket.
     #[arg(long, value_name = "DIR", default_value = DEFAULT_RUN_DIR)]
     pub run_dir: PathBuf,
 }
@@ -70,301 +74,315 @@ impl Deref for RunDir {
 pub enum Command {
     /// Run the agent in the foreground.
     ///
-    /// The agent logs to standard error (ONEMAC_LOG=debug logs more) and tells systemd when it is ready. On SIGTERM
-    /// the host leaves in order: it hands its slices over, waits until its connections have ended (at most the drain
-    /// timeout), and removes everything that it made; a second SIGTERM ends the agent at once. On SIGHUP the agent
-    /// reads the definition again. If the agent is killed, the kernel accepts until the lease expires; an agent that
-    /// starts earlier goes on, a later one rejoins the cluster, and `onemac clean` removes what is left.
+    /// The agent logs to standard error (set ONEMAC_LOG=debug for more detail) and notifies systemd when it is ready.
+    /// SIGHUP reloads the configuration.
+    ///
+    /// On SIGTERM the agent shuts down gracefully: it hands its slices to the other hosts, waits for its connections to
+    /// close (at most for the drain timeout), and removes its rules and interfaces. A second SIGTERM stops it
+    /// immediately.
+    ///
+    /// If the agent is killed, the kernel keeps accepting traffic until the lease expires. An agent that starts before
+    /// then continues without interruption; a later one rejoins the cluster. `onemac clean` removes anything left
+    /// behind.
     Run {
-        /// The cluster definition.
+        /// The config file.
         #[arg(long, value_name = "FILE", default_value = DEFAULT_DEFINITION)]
         config: PathBuf,
-        /// Which host of the definition this is; else the machine's name decides.
+        /// This host's name in the configuration; defaults to the hostname.
         #[arg(long, value_name = "NAME")]
         host: Option<String>,
-        /// Append every input of the agent's core to this file, for `onemac replay`.
+        /// Record all inputs to the agent's decision logic in this file, for `onemac replay`.
         #[arg(long, value_name = "FILE")]
         record: Option<PathBuf>,
         /// Where the agent listens.
         #[command(flatten)]
         run_dir: RunDir,
     },
-    /// Validate a cluster definition and print every error.
+    /// Validate a config file and print all errors.
     Check {
-        /// The cluster definition.
+        /// The config file.
         #[arg(default_value = DEFAULT_DEFINITION)]
         file: PathBuf,
     },
-    /// Print what `run` would install: rules, device, settings. Needs no root.
+    /// Show the nftables rules, interfaces and sysctls that the agent would set up. Does not need root.
     Plan {
-        /// The cluster definition.
+        /// The config file.
         #[arg(default_value = DEFAULT_DEFINITION)]
         file: PathBuf,
-        /// Which host of the definition.
+        /// The host to show the plan for.
         #[arg(long, value_name = "NAME")]
         host: Option<String>,
-        /// The hosts assumed to be alive; all if left out.
+        /// The hosts to treat as up; defaults to all.
         #[arg(long, value_name = "A,B,…", value_delimiter = ',')]
         alive: Option<Vec<String>>,
-        /// One screen: devices, addresses, settings, and what the rules do.
+        /// Print a one-screen summary instead of the full ruleset.
         #[arg(long, conflicts_with = "json")]
         short: bool,
-        /// As JSON.
+        /// Print JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Show which slice a client is in and which host owns it.
+    /// Show which slice a client belongs to and which host serves it.
     ///
-    /// Asks the agent, or computes it with --config.
+    /// Queries the running agent, or computes the result offline with --config.
     Owner {
-        /// The client's address; as IPv4 if it is ::ffff:192.0.2.1, as many logs write it.
+        /// The client's IP address; IPv4-mapped addresses such as ::ffff:192.0.2.1 are treated as IPv4.
         #[arg(value_parser = client_address)]
         client: IpAddr,
-        /// The client's port, where the service has `affinity: client-port`.
+        /// The client's source port; required for services with `affinity: client-port`.
         #[arg(long)]
         port: Option<u16>,
-        /// For which service.
+        /// The service to look up.
         #[arg(long, value_name = "NAME")]
         service: Option<String>,
-        /// Compute from this cluster definition instead of asking the agent.
+        /// Compute the result from this config file instead of querying the agent.
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
-        /// The hosts assumed to be alive; all if left out.
+        /// The hosts to treat as up; defaults to all.
         #[arg(long, value_name = "A,B,…", value_delimiter = ',', requires = "config")]
         alive: Option<Vec<String>>,
-        /// As JSON.
+        /// Print JSON.
         #[arg(long)]
         json: bool,
-        /// Which agent to ask.
+        /// Selects the agent.
         #[command(flatten)]
         run_dir: RunDir,
     },
-    /// Show the cluster as this host sees it: who owns what, what is wrong, what to do.
+    /// Show the state of the cluster, with any warnings and how to fix them.
     Status {
-        /// As JSON.
+        /// Print JSON.
         #[arg(long)]
         json: bool,
-        /// Print one line; exit with 0 only if this host serves and the hosts agree.
+        /// Print one line, and exit with 0 only if this host is serving and the hosts agree on the membership.
         ///
-        /// For monitoring, and for a BGP daemon that announces the shared addresses. A disagreement shorter than two
-        /// expiries does not count: one host's death is no reason to withdraw every other.
+        /// Intended for monitoring, or as the health check of a BGP daemon that announces the VIPs. Disagreements
+        /// shorter than twice the failure detection time are ignored, so that one host's failure does not make the
+        /// others withdraw their routes.
         #[arg(long, conflicts_with = "json")]
         check: bool,
-        /// The service that this host must serve; without it, any one.
+        /// Require this service to be served; by default, any service is enough.
         #[arg(long, requires = "check", value_name = "NAME")]
         service: Option<String>,
-        /// Which agent to ask.
+        /// Selects the agent.
         #[command(flatten)]
         run_dir: RunDir,
     },
-    /// Look for what is wrong, or would be, and say what to do about it.
+    /// Diagnose problems on this host and suggest fixes.
     ///
-    /// Without a file it asks the agent and looks at what surrounds it: the other hosts, who sees whom, kernel, devices,
-    /// firewall, limits. With one it tells, before the first start, what would keep an agent from starting or serving here.
-    /// Nothing is changed. Exits with 1 if anything is bad, and with 3 if no agent runs.
+    /// Without a file, this checks the running agent, its connectivity to the other hosts, and the kernel, interfaces,
+    /// firewall and resource limits. With a file, it checks whether an agent could start and serve with that
+    /// configuration. It changes nothing. The exit code is 1 if a check fails, and 3 if no agent is running.
     Doctor {
-        /// A cluster definition that no agent runs by yet.
+        /// A config file to check before the agent's first start.
         file: Option<PathBuf>,
-        /// Which host of the definition this is; else the machine's name decides.
+        /// This host's name in the configuration; defaults to the hostname.
         #[arg(long, value_name = "NAME", requires = "file")]
         host: Option<String>,
-        /// As JSON.
+        /// Print JSON.
         #[arg(long)]
         json: bool,
-        /// Which agent to ask.
+        /// Selects the agent.
         #[command(flatten)]
         run_dir: RunDir,
+    },
+    /// Explain a warning code from `onemac status`, or list all codes.
+    Explain {
+        /// The code, such as host-down.
+        code: Option<String>,
     },
     /// Show which host owns which slices.
     Slices {
-        /// As JSON.
+        /// Print JSON.
         #[arg(long)]
         json: bool,
-        /// Which agent to ask.
+        /// Selects the agent.
         #[command(flatten)]
         run_dir: RunDir,
     },
-    /// Show what has happened: one line for each thing that an operator wants to know.
+    /// Show recent events, such as failovers, health changes and operator commands.
     ///
-    /// This host's agent keeps its last 500 events, also across `restart`, but not when it is stopped or killed. The log has
-    /// them too. docs/events.md lists the kinds.
+    /// The agent keeps its last 500 events in memory. They survive `onemac restart`, but are lost when the agent is
+    /// stopped or killed. Events are also written to the log. See docs/reference/events.md for the event kinds.
     Events {
-        /// Go on with those to come, until interrupted.
+        /// Keep printing new events until interrupted.
         #[arg(long, short)]
         follow: bool,
-        /// As JSON, one object a line.
+        /// Print JSON, one object per line.
         #[arg(long)]
         json: bool,
-        /// Which agent to ask.
+        /// Selects the agent.
         #[command(flatten)]
         run_dir: RunDir,
     },
-    /// Print metrics in the text format of Prometheus.
+    /// Print metrics in the Prometheus text format.
     ///
-    /// `metrics: { listen: … }` in the definition serves them by HTTP. docs/metrics.md lists them.
+    /// To serve them over HTTP, set `metrics.listen` in the configuration. See docs/reference/metrics.md for the list.
     Metrics {
-        /// Which agent to ask.
+        /// Selects the agent.
         #[command(flatten)]
         run_dir: RunDir,
     },
-    /// Watch the cluster live, and drain, resume or weigh hosts by a key.
+    /// Monitor the cluster interactively, with keys to drain, resume and reweight hosts.
     ///
-    /// Needs a terminal of 40 columns and 8 lines or more, and asks before it does anything. Without colours where NO_COLOR is set.
+    /// Needs a terminal of at least 40 columns and 8 lines, and asks for confirmation before every change. Set NO_COLOR
+    /// to disable colours.
     Top {
-        /// Which agent to ask.
+        /// Selects the agent.
         #[command(flatten)]
         run_dir: RunDir,
     },
-    /// Take a service, or all, from a host: new clients go to the others, its connections stay.
+    /// Drain a host: send new connections to the other hosts and keep its existing ones.
     ///
-    /// Lasts until `resume`, also across restarts of the agent, but not across a boot.
+    /// The host stays drained until `onemac resume` or a reboot, even if the agent restarts.
     Drain {
-        /// Which host; this one if left out.
+        /// The host; defaults to this one.
         #[arg(long, value_name = "NAME")]
         host: Option<String>,
-        /// Which service; all if left out.
+        /// The service; defaults to all.
         #[arg(long, value_name = "NAME")]
         service: Option<String>,
-        /// Wait until the host has no connections left, and show how many there are.
+        /// Wait until the host has no connections left, showing progress.
         #[arg(long)]
         wait: bool,
-        /// A name without an option: nobody knows what it names.
+        /// A bare name, accepted only to tell the user to choose --host or --service.
         #[arg(hide = true)]
         name: Option<String>,
-        /// Which agent to ask.
+        /// Selects the agent.
         #[command(flatten)]
         run_dir: RunDir,
     },
-    /// Give a drained service, or all, back to a host, or cancel the leave of a host.
+    /// Put a drained host back in service, or cancel its graceful shutdown.
     Resume {
-        /// Which host; this one if left out.
+        /// The host; defaults to this one.
         #[arg(long, value_name = "NAME")]
         host: Option<String>,
-        /// Which service; all if left out.
+        /// The service; defaults to all.
         #[arg(long, value_name = "NAME")]
         service: Option<String>,
-        /// A name without an option: nobody knows what it names.
+        /// A bare name, accepted only to tell the user to choose --host or --service.
         #[arg(hide = true)]
         name: Option<String>,
-        /// Which agent to ask.
+        /// Selects the agent.
         #[command(flatten)]
         run_dir: RunDir,
     },
-    /// Change the weight of a host, until a new definition gives it another one or the host boots.
+    /// Change a host's weight until it reboots or its weight is changed in the configuration.
     Weight {
-        /// Which host.
+        /// The host to change.
         host: String,
-        /// Its share in proportion to the others', 0 to 100.
+        /// The new weight, from 0 to 100; a host's share of the clients is proportional to it.
         #[arg(value_parser = clap::value_parser!(u8).range(0..=100))]
         weight: u8,
-        /// Which agent to ask.
+        /// Selects the agent.
         #[command(flatten)]
         run_dir: RunDir,
     },
-    /// List and change the real servers of a service, in director mode: on every host, without a new definition.
+    /// List or change a service's real servers in director mode, without editing the configuration.
     ///
-    /// Changes last until `backend reset`, or until a definition comes into force that says something else about the server;
-    /// also across restarts of agents, but not across a boot of all hosts.
+    /// Changes apply to all hosts. They last until `onemac backend reset`, or until a new configuration changes the
+    /// same server. They survive agent restarts, but not a reboot of all hosts.
     Backend {
-        /// What to do.
+        /// The command to run.
         #[command(subcommand)]
         what: Backend,
     },
-    /// Read the definition again. It comes into force when every living host has it; a bad one changes nothing.
+    /// Reload the config file on this host.
     ///
-    /// Hosts, addresses, services, weights and the drain timeout can change this way, and the secret: see `keygen`.
-    /// SIGHUP does the same. A definition by which nobody would serve is refused.
+    /// The new configuration becomes active once every running host has loaded it. An invalid file changes nothing, and
+    /// a configuration that would leave no host serving is rejected. Hosts, VIPs, services, weights, the drain timeout
+    /// and the secret (see `onemac keygen`) can be changed this way. Sending SIGHUP to the agent has the same effect.
     Reload {
-        /// Take a definition by which nobody would serve, too.
+        /// Accept the configuration even if no host would be serving with it.
         #[arg(long)]
         force: bool,
-        /// Wait until every living host has it and it is in force.
+        /// Wait until all running hosts have loaded the configuration and it is active.
         #[arg(long)]
         wait: bool,
-        /// Which agent to ask.
+        /// Selects the agent.
         #[command(flatten)]
         run_dir: RunDir,
     },
-    /// Bring a definition to every living host, where it comes into force together, or nowhere.
+    /// Distribute a config file to all running hosts and activate it on all of them or none.
     ///
-    /// The former file stays beside it on each host, as cluster.yaml.former. If a host refuses the definition, the others go back to
-    /// theirs. The secret stays where it is. A definition with a new `on_event` or `exec` command is refused by other hosts: copy that
-    /// one by hand.
+    /// Each host keeps its previous file as cluster.yaml.former. If any host rejects the new file, the others roll
+    /// back. The secret is not distributed. Other hosts reject a file that adds an `on_event` or `exec` command; copy
+    /// such a file manually and run `onemac reload`.
     Apply {
-        /// The cluster definition.
+        /// The config file.
         #[arg(default_value = DEFAULT_DEFINITION)]
         file: PathBuf,
-        /// Take a definition by which nobody would serve, too.
+        /// Accept the configuration even if no host would be serving with it.
         #[arg(long)]
         force: bool,
-        /// Which agent to ask.
+        /// Selects the agent.
         #[command(flatten)]
         run_dir: RunDir,
     },
-    /// Restart the agent's program, for an upgrade: the kernel serves meanwhile, and no connection breaks.
+    /// Restart the agent in place, for example after an upgrade, without interrupting traffic.
     Restart {
-        /// Which agent to ask.
+        /// Selects the agent.
         #[command(flatten)]
         run_dir: RunDir,
     },
-    /// Replay a recorded run: what was decided, when, and why.
+    /// Replay a recording and print each decision with the input that caused it.
     Replay {
-        /// What `run --record` wrote.
+        /// A file written by `onemac run --record`.
         file: PathBuf,
-        /// Also print what led to no decision: every heartbeat, every renewal.
+        /// Also print routine inputs, such as heartbeats and lease renewals.
         #[arg(long)]
         all: bool,
     },
-    /// Remove what a dead agent left (rules, device, addresses) and restore the settings.
+    /// Remove the rules, interfaces and addresses left by a crashed agent, and restore the sysctls.
     Clean {
-        /// Do so when no agent has come back within some seconds.
+        /// Wait a few seconds, and clean up only if no agent has started.
         #[arg(long, hide = true)]
         left: bool,
-        /// The run directory of the dead agent, where former settings are remembered.
+        /// The crashed agent's run directory, which holds the original sysctl values.
         #[command(flatten)]
         run_dir: RunDir,
     },
-    /// Make a secret for a cluster (32 random bytes in hex), or change the secret of a running one.
+    /// Generate a cluster secret (32 random bytes in hex), or rotate an existing one.
     ///
-    /// To change it: `keygen --add FILE`, copy the file to every host, `reload` on every host; when `status` says that
-    /// all hosts use the new one, `keygen --drop FILE`, copy, `reload`. No client notices. A `reload` that would cut off a
-    /// living host is refused.
+    /// To rotate the secret, run `onemac keygen --add FILE`, copy the file to every host and run `onemac reload` on
+    /// each. When `onemac status` shows that all hosts use the new secret, run `onemac keygen --drop FILE`, then copy
+    /// and reload again. Clients are not affected. A reload that would cut off a running host is rejected.
     Keygen {
-        /// Write it to this new file, for its owner only, instead of printing it.
+        /// Write the secret to this new file (mode 0600) instead of printing it.
         file: Option<PathBuf>,
-        /// Put a new secret before the one in this file; both are accepted then.
+        /// Add a new secret to this file; both the old and the new secret are then accepted.
         #[arg(long, value_name = "FILE", conflicts_with = "file")]
         add: Option<PathBuf>,
-        /// Remove the old secret from this file, which holds two.
+        /// Remove the old secret from a file that contains two.
         #[arg(long, value_name = "FILE", conflicts_with_all = ["file", "add"])]
         drop: Option<PathBuf>,
     },
-    /// Prepare a real server that runs no agent, for a service with `backends`.
+    /// Configure this machine as a real server for a service with `backends`.
     ///
-    /// The service's method decides what it needs: the shared addresses on the loopback device and silence about them in ARP,
-    /// the end of a tunnel, or the way back to the directors. Not for hosts of the cluster.
+    /// Depending on the forwarding method, this adds the VIPs to the loopback interface and suppresses ARP for them,
+    /// creates a tunnel interface, or routes replies back through the directors. Do not run it on cluster hosts.
     Realserver {
-        /// What to do.
+        /// The command to run.
         #[command(subcommand)]
         action: Realserver,
     },
-    /// Make a cluster definition from the configuration of ipvsadm or keepalived.
+    /// Convert a keepalived or ipvsadm configuration to a onemac config file.
     ///
-    /// The definition goes to standard output, and passes `onemac check`. What must be filled in, and what could not be
-    /// carried over, goes to standard error; the exit code is 1 if anything could not.
+    /// The result is written to standard output and passes `onemac check`. Values that you must fill in, and settings
+    /// that could not be converted, are reported on standard error. The exit code is 1 if any setting could not be
+    /// converted.
     Import {
-        /// Whose file it is.
+        /// The format of the input.
         #[command(subcommand)]
         source: Import,
     },
-    /// Print the completions for a shell.
+    /// Print a shell completion script.
     Completions {
-        /// Which shell.
+        /// The shell to generate the script for.
         shell: clap_complete::Shell,
     },
-    /// Print a manual page (roff): onemac man backend add | man -l -
+    /// Print a manual page in roff format; view it with `onemac man | man -l -`.
     Man {
-        /// Of which command; of `onemac` itself if left out.
+        /// The command to print the page for; defaults to `onemac` itself.
         command: Vec<String>,
         /// Write all pages to this directory instead.
         #[arg(long, value_name = "DIR", conflicts_with = "command")]
@@ -372,131 +390,131 @@ pub enum Command {
     },
 }
 
-/// What `onemac backend` does.
+/// Subcommands of `onemac backend`.
 #[derive(Debug, Subcommand)]
 pub enum Backend {
-    /// Show the real servers: their health as this host sees it, and what they have by way of all hosts.
+    /// List the real servers, with their health as seen from this host and their cluster-wide traffic.
     List {
-        /// Which service; all if left out.
+        /// The service; defaults to all.
         #[arg(long, value_name = "NAME")]
         service: Option<String>,
-        /// As JSON.
+        /// Print JSON.
         #[arg(long)]
         json: bool,
-        /// Which agent to ask.
+        /// Selects the agent.
         #[command(flatten)]
         run_dir: RunDir,
     },
-    /// Change the weight of a server.
+    /// Change the weight of a real server.
     Weight {
-        /// Its address, with its port if the definition gives it one; or `local`.
+        /// The server's address, with its port if the configuration specifies one, or `local`.
         server: String,
-        /// Its share in proportion to the others', 0 to 65535.
+        /// The weight, from 0 to 65535; a server's share of new connections is proportional to it.
         weight: u16,
-        /// Of which service.
+        /// Selects the service.
         #[command(flatten)]
         of: OfService,
     },
-    /// Send a server nothing new: its connections stay until they end.
+    /// Drain a real server: send it no new connections and keep its existing ones.
     Drain {
-        /// Its address, with its port if the definition gives it one; or `local`.
+        /// The server's address, with its port if the configuration specifies one, or `local`.
         server: String,
-        /// Wait until it has no connection left by way of any host.
+        /// Wait until the server has no connections left through any director.
         #[arg(long)]
         wait: bool,
-        /// Of which service.
+        /// Selects the service.
         #[command(flatten)]
         of: OfService,
     },
-    /// Add a server that the definition does not have, or one that was removed.
+    /// Add a real server, or restore one that was removed.
     Add {
-        /// Its address, with its port if that differs from the service's; or `local`.
+        /// The server's address, with its port if that differs from the service's, or `local`.
         server: String,
-        /// Its share in proportion to the others', 0 to 65535.
+        /// The weight, from 0 to 65535; a server's share of new connections is proportional to it.
         #[arg(long, value_name = "N", default_value_t = 1)]
         weight: u16,
-        /// Of which service.
+        /// Selects the service.
         #[command(flatten)]
         of: OfService,
     },
-    /// Remove a server: it gets nothing new, and its connections stay until they end.
+    /// Remove a real server; its existing connections are kept until they close.
     Remove {
-        /// Its address, with its port if the definition gives it one; or `local`.
+        /// The server's address, with its port if the configuration specifies one, or `local`.
         server: String,
-        /// Of which service.
+        /// Selects the service.
         #[command(flatten)]
         of: OfService,
     },
-    /// End all changes of these commands: the servers are as the definition has them.
+    /// Undo all runtime changes and return to the real servers in the configuration.
     Reset {
-        /// Of which service.
+        /// Selects the service.
         #[command(flatten)]
         of: OfService,
     },
 }
 
-/// Whose real server.
+/// The service that a real server belongs to.
 #[derive(Debug, Args)]
 pub struct OfService {
-    /// Which service; may be left out if only one has real servers.
+    /// The service; optional if only one service has real servers.
     #[arg(long, value_name = "NAME")]
     pub service: Option<String>,
-    /// Which agent to ask.
+    /// Selects the agent.
     #[command(flatten)]
     pub run_dir: RunDir,
 }
 
-/// What to do with a real server.
+/// Subcommands of `onemac realserver`.
 #[derive(Debug, Subcommand)]
 pub enum Realserver {
-    /// Print what `apply` would do, as commands that can be typed. Needs no root.
+    /// Print the shell commands equivalent to what `apply` would do. Does not need root.
     Plan {
-        /// Of which service.
+        /// Selects the service.
         #[command(flatten)]
         of: ServiceOf,
-        /// The real server's address; without it, the one that this machine has.
+        /// The real server's address; defaults to the one configured on this machine.
         #[arg(long, value_name = "ADDRESS")]
         server: Option<IpAddr>,
     },
-    /// Prepare this machine, and remember what was changed. What is as it should be stays untouched.
+    /// Configure this machine and record the changes. Settings that are already correct are left alone.
     Apply {
-        /// Of which service.
+        /// Selects the service.
         #[command(flatten)]
         of: ServiceOf,
     },
     /// Undo what `apply` did for the service.
     Clean {
-        /// Of which service.
+        /// Selects the service.
         #[command(flatten)]
         of: ServiceOf,
     },
 }
 
-/// A service of a definition.
+/// A service in a config file.
 #[derive(Args, Debug)]
 pub struct ServiceOf {
-    /// The cluster definition.
+    /// The config file.
     #[arg(default_value = DEFAULT_DEFINITION)]
     pub file: PathBuf,
     /// The service.
     #[arg(long, value_name = "NAME")]
     pub service: String,
-    /// Where `apply` remembers what it changed.
+    /// The directory in which `apply` records its changes.
     #[arg(long, value_name = "DIR", default_value = DEFAULT_RUN_DIR)]
     pub run_dir: PathBuf,
 }
 
-/// Files of other programs.
+/// Subcommands of `onemac import`.
 #[derive(Debug, Subcommand)]
 pub enum Import {
-    /// A saved table: what `ipvsadm -S -n` or `ipvsadm-save -n` prints, or /etc/ipvsadm.rules.
+    /// Convert a saved IPVS table: the output of `ipvsadm-save -n`, or /etc/ipvsadm.rules.
     Ipvsadm {
-        /// The file; `-` is standard input.
+        /// The input file, or `-` for standard input.
         file: PathBuf,
     },
-    /// /etc/keepalived/keepalived.conf: its virtual servers and the addresses of its VRRP instances.
+    /// Convert the VRRP instances and virtual servers in a keepalived.conf.
     Keepalived {
-        /// The file; `-` is standard input.
+        /// The input file, or `-` for standard input.
         file: PathBuf,
         /// The keepalived.conf files of the other nodes. Without them, the other nodes' priorities are unknown.
         #[arg(value_name = "PEER_FILE")]
@@ -507,7 +525,7 @@ pub enum Import {
         /// The VIPs are not a default gateway, even if the file looks like a router's.
         #[arg(long, conflicts_with = "router")]
         no_router: bool,
-        /// Only the addresses on this device: each device has a definition and an agent of its own.
+        /// Import only the VIPs on this interface; each interface needs its own config file and agent.
         #[arg(long, value_name = "DEVICE")]
         interface: Option<String>,
     },

@@ -31,19 +31,19 @@ const AGAIN: Duration = Duration::from_secs(60);
 #[serde(rename_all = "snake_case")]
 #[value(rename_all = "snake_case")]
 pub enum Kind {
-    /// This agent has started; its host listens for the others.
+    /// The agent has started and is joining the cluster.
     Started,
-    /// This agent was restarted and continues where the last one was.
+    /// The agent was restarted without interrupting traffic.
     Restarted,
-    /// A host is heard for the first time, or again.
+    /// A host is up, for the first time or again.
     HostAlive,
-    /// A host has died, or cannot be heard.
+    /// A host is down or unreachable.
     HostGone,
-    /// A host hands its slices over because it is about to leave.
+    /// A host is shutting down and handing over its slices.
     HostLeaving,
-    /// A host has left in order.
+    /// A host has shut down gracefully.
     HostLeft,
-    /// A host that was leaving stays.
+    /// A host has cancelled its shutdown.
     HostStays,
     /// An operator has changed a host's share: drain, resume, weight.
     Operator,
@@ -61,21 +61,21 @@ pub enum Kind {
     Unreached,
     /// Clients reach this host again.
     Reached,
-    /// This host could serve but must not.
+    /// This host is running but must not serve.
     HoldsBack,
     /// The kernel of this host has stopped accepting because the lease expired; the host joins anew.
     LeaseLapsed,
-    /// This host receives nothing, or gives way to others, and joins anew.
+    /// This host has stopped serving and is rejoining the cluster.
     Rejoins,
     /// Another program has changed the packet path; the agent has restored it.
     Repaired,
     /// The kernel has refused a change.
     KernelRefused,
-    /// Another definition is in force.
+    /// A new configuration is active.
     Definition,
-    /// A fault of this machine has begun.
+    /// A warning about this host was raised.
     Warning,
-    /// A fault of this machine has ended.
+    /// A warning about this host was resolved.
     WarningOver,
 }
 

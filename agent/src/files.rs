@@ -51,8 +51,8 @@ impl Origin {
         if self.boot == boot && *namespace != here && is_there(namespace) {
             let file = file.display();
             return Err(failed!(
-                "{file} belongs to an agent in another network namespace ({namespace}, this is {here}): run there, or with \
-                 another --run-dir"
+                "{file} belongs to an agent in another network namespace ({namespace}; this one is {here}); run the \
+                 command in that namespace, or use a different --run-dir"
             ));
         }
         Ok(self.boot == boot && *namespace == here)

@@ -56,7 +56,7 @@ pub fn name(text: &str) -> std::result::Result<String, String> {
     let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     match (1..=NAME_MAX).contains(&text.len()) && text.chars().all(fits) {
         true => Ok(text.into()),
-        false => Err(format!("the name of an instance has 1 to {NAME_MAX} of a-z, 0-9 and -")),
+        false => Err(format!("an instance name must be 1 to {NAME_MAX} characters from a-z, 0-9 and -")),
     }
 }
 
@@ -67,9 +67,11 @@ pub fn choose(named: Option<&str>, run_dir: Option<&Path>) -> std::result::Resul
     let chosen = of_dir.unwrap_or(named).map(name).transpose()?;
     match named {
         Some(named) if chosen.as_deref() != Some(named) => {
-            Err(format!("the run directory of the instance {named} must be called onemac@{named}"))
+            Err(format!("the run directory of instance {named} must be named onemac@{named}"))
         }
-        _ => NAMES.set(Names::of(chosen.as_deref())).map_err(|_| "the instance is chosen already".into()),
+        _ => NAMES
+            .set(Names::of(chosen.as_deref()))
+            .map_err(|_| "the instance has already been selected".into()),
     }
 }
 
@@ -95,7 +97,9 @@ pub fn whose(device: &str) -> String {
     let name = device.split_once('-').map(|(_, name)| name);
     let (unit, flag) =
         (Names::of(name).unit, name.map(|name| format!(" --instance {name}")).unwrap_or_default());
-    format!("{device} belongs to the agent {unit} (if that one has ended for good: `onemac clean{flag}`)")
+    format!(
+        "{device} is in use by the agent {unit} (if that agent has been stopped permanently, run `onemac clean{flag}`)"
+    )
 }
 
 /// Refuses IPVS for a named instance: its marks, timeouts and daemons exist once on a host.
@@ -103,8 +107,8 @@ pub fn refuse_ipvs(definition: &Definition) -> Result<()> {
     let mut services = definition.services.iter();
     match services.find(|s| s.backends.as_ref().is_some_and(|b| b.forwarded_by() == Engine::Ipvs)) {
         Some(service) if !names().suffix.is_empty() => Err(usage!(
-            "the service {} needs the kernel's IPVS, which only the agent without --instance may use: write `engine: nft`, or \
-             give this definition to that agent",
+            "service {} needs IPVS, which only the default instance (without --instance) may use; set `engine: nft`, or \
+             run this configuration as the default instance",
             service.name
         )),
         _ => Ok(()),

@@ -13,6 +13,7 @@ mod output;
 pub mod cli;
 mod clock;
 pub mod command;
+mod conditions;
 mod control;
 mod daemon;
 #[cfg(test)]

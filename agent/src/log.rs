@@ -90,17 +90,12 @@ impl Log {
     pub fn warn_of_losses(&self, before: Losses, warnings: &Warnings) -> Losses {
         let losses = self.losses();
         if losses.goes_on {
-            let what =
-                "the agent drops lines of its log: the reader of its standard error has stalled or ended";
-            let advice = "check the journal (systemctl status systemd-journald), or the program and the disk that the log goes to";
+            let what = "the agent is dropping log lines because the log destination is blocked or closed";
+            let advice = "check the journal (`systemctl status systemd-journald`), or the program or disk that receives the log";
             warnings.raise_for(WARNING, WARNING_STANDS, what, advice);
         } else if losses != before {
-            let what = format!(
-                "{} lines of this agent's log were not written; new lines are written again",
-                losses.lines
-            );
-            let advice =
-                "find out what stopped the reader of its standard error: the journal, a pipe, a full disk";
+            let what = format!("{} log lines were dropped; logging has resumed", losses.lines);
+            let advice = "check why the log destination (the journal, a pipe or a file) was blocked";
             warnings.raise_for(WARNING, WARNING_STANDS, what, advice);
         }
         losses

@@ -16,17 +16,22 @@ use onemac_core::sight::PerVersion;
 use serde::{Deserialize, Serialize};
 
 pub use onemac_decisions::commands::AdminCommand;
-pub use onemac_decisions::health::{HELD_OUT, RETURNS, UNTRIED};
+pub use onemac_decisions::health::{HELD_OUT, UNTRIED};
 pub use onemac_decisions::message::VERSION;
 
-/// Text of `onemac --version` after the name: version and protocols of the program, the latest first. An agent reads it to learn
-/// whether an upgraded program can go on in its place ([`speaks_ours`]). Release 0.1 reads the last protocol alone.
+/// Text of `onemac --version` after the name.
+///
+/// Before `onemac restart`, the running agent reads the new binary's version to see whether it can take over. Release 0.2 looks
+/// for `(protocol 7)` anywhere in the text, and release 0.1 at its end.
 pub fn version_text() -> String {
-    let xdp = if onemac_xdp::BUILT { "" } else { " without XDP" };
-    format!("{}{xdp} (protocol {SPEAKS}) (protocol {VERSION})", env!("CARGO_PKG_VERSION"))
+    let (release, xdp) =
+        (env!("CARGO_PKG_VERSION"), if onemac_xdp::BUILT { "" } else { ", built without XDP" });
+    format!(
+        "{release}{xdp}, cluster protocol {SPEAKS}, compatible with the older wire format (protocol {VERSION})"
+    )
 }
 
-/// Whether a program with this `--version` text understands the other hosts of its cluster.
+/// Whether a binary with this `--version` text can talk to the other hosts of the cluster.
 pub fn speaks_ours(version: &str) -> bool {
     version.contains(&format!("(protocol {VERSION})"))
 }
@@ -430,7 +435,7 @@ pub enum BackendCommand {
 
 /// Puts a number of slices into words.
 pub fn slices(count: u32) -> String {
-    if count == 1 { "1 slice".into() } else { format!("{count} slices") }
+    crate::names::counted(count, "slice")
 }
 
 /// Command as the control socket receives it.
@@ -512,6 +517,11 @@ mod tests {
             }
             _ => std::mem::discriminant(found) == std::mem::discriminant(wanted),
         }
+    }
+
+    #[test]
+    fn released_agents_accept_the_version_text() {
+        assert!(super::version_text().ends_with("(protocol 7)"));
     }
 
     /// Other people's programs read these keys: some may be added, none renamed or left out.

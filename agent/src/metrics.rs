@@ -34,105 +34,105 @@ const fn metric(name: &'static str, help: &'static str, read: fn(&Status) -> Sam
 
 #[rustfmt::skip] // One row per metric.
 const METRICS: &[Metric] = &[
-    metric("onemac_build_info", "The version of the agent and of its protocol", |_| {
+    metric("onemac_build_info", "Version of the agent and of its wire format", |_| {
         one([("version", env!("CARGO_PKG_VERSION").into()), ("protocol", VERSION.to_string())], 1.0)
     }),
-    metric("onemac_start_time_seconds", "When the agent's program started, in Unix time", |s| plain(s.counters.started_s)),
-    metric("onemac_state", "Where this host stands: 1 for its state, 0 for the others", |s| {
+    metric("onemac_start_time_seconds", "Start time of the agent process, in seconds since the Unix epoch", |s| plain(s.counters.started_s)),
+    metric("onemac_state", "State of this host: 1 for the current state, 0 for the others", |s| {
         each(["joining", "serving", "draining", "leaving", "left"], |state| ([("state", state.to_owned())], f64::from(s.state == state)))
     }),
-    metric("onemac_lease_remaining_seconds", "For how long this host's kernel would accept if the agent died now", |s| plain_f(s.lease_ms as f64 / 1000.0)),
-    metric("onemac_lease_lapses_total", "Leases that ran out while the agent was running", |s| plain(s.counters.leases_lapsed)),
-    metric("onemac_lease_renewals_total", "Leases renewed in the kernel", |s| plain(s.counters.renewals)),
-    metric("onemac_view_agreed", "Whether every host of the view computes with it", |s| plain(s.view.agreed)),
-    metric("onemac_view_disagreement_seconds", "For how long the hosts have not agreed", |s| plain_f(s.view.disagreed_ms as f64 / 1000.0)),
-    metric("onemac_view_changes_total", "Views that this host has computed with", |s| plain(s.counters.views)),
-    metric("onemac_hosts", "Hosts of the definition", |s| plain(s.hosts.len() as u64)),
-    metric("onemac_host_alive", "Whether a host was heard within the expiry", |s| {
+    metric("onemac_lease_remaining_seconds", "Time until the lease expires and the kernel stops accepting VIP traffic, unless it is renewed", |s| plain_f(s.lease_ms as f64 / 1000.0)),
+    metric("onemac_lease_lapses_total", "Number of times the lease expired while the agent was running", |s| plain(s.counters.leases_lapsed)),
+    metric("onemac_lease_renewals_total", "Number of lease renewals", |s| plain(s.counters.renewals)),
+    metric("onemac_view_agreed", "Whether all hosts agree on the cluster membership", |s| plain(s.view.agreed)),
+    metric("onemac_view_disagreement_seconds", "Time for which the hosts have disagreed on the cluster membership; 0 if they agree", |s| plain_f(s.view.disagreed_ms as f64 / 1000.0)),
+    metric("onemac_view_changes_total", "Number of cluster membership changes seen by this host", |s| plain(s.counters.views)),
+    metric("onemac_hosts", "Number of hosts in the configuration", |s| plain(s.hosts.len() as u64)),
+    metric("onemac_host_alive", "Whether a host is up, meaning that its last heartbeat is recent enough", |s| {
         each(&s.hosts, |h| ([("host", h.name.clone())], f64::from(h.alive)))
     }),
-    metric("onemac_host_heard_seconds", "Time since the last report of a host", |s| {
+    metric("onemac_host_heard_seconds", "Time since the last heartbeat from a host", |s| {
         some(&s.hosts, |h| Some(([("host", h.name.clone())], h.heard_ms? as f64 / 1000.0)))
     }),
-    metric("onemac_host_slices", "Slices that a host says that it accepts", |s| {
+    metric("onemac_host_slices", "Number of slices that a host reports serving", |s| {
         all(&s.hosts, |h| each(&h.slices, |(service, n)| ([("host", h.name.clone()), ("service", service.clone())], f64::from(*n))))
     }),
-    metric("onemac_host_service_healthy", "Whether a service is well on a host; 1 where nothing checks it", |s| {
+    metric("onemac_host_service_healthy", "Whether a service is healthy on a host; 1 if it has no health check", |s| {
         all(&s.hosts, |h| each(&h.services, |(service, it)| ([("host", h.name.clone()), ("service", service.clone())], f64::from(it.healthy))))
     }),
-    metric("onemac_host_blind", "Whether clients do not reach a host, though they reach others", |s| {
+    metric("onemac_host_blind", "Whether a host receives no VIP traffic although other hosts do", |s| {
         each(&s.hosts, |h| ([("host", h.name.clone())], f64::from(h.blind)))
     }),
-    metric("onemac_host_probe_seconds", "Time since this host received the last delivery probe of a host", |s| {
+    metric("onemac_host_probe_seconds", "Time since the last delivery probe from a host", |s| {
         all(&s.hosts, |h| some([("v4", h.seen_ms.v4), ("v6", h.seen_ms.v6)], |(family, ms)| {
             Some(([("host", h.name.clone()), ("family", family.to_owned())], ms? as f64 / 1000.0))
         }))
     }),
-    metric("onemac_hosts_gone_total", "Hosts that were silent for longer than their lease can last", |s| plain(s.counters.hosts_gone)),
-    metric("onemac_slices", "Slices of this host: accepted, changing hands now, or gone and perhaps with connections left", |s| {
+    metric("onemac_hosts_gone_total", "Number of times a host was declared down", |s| plain(s.counters.hosts_gone)),
+    metric("onemac_slices", "Number of slices on this host by state: accepted, changing (handover in progress) or moved (handed over, connections may remain)", |s| {
         all(&s.services, |v| each([("accepted", v.owned), ("changing", v.unsettled), ("moved", v.moving)], |(state, n)| {
             ([("service", v.name.clone()), ("state", state.to_owned())], f64::from(n))
         }))
     }),
-    metric("onemac_service_slices", "Slices of a service on all hosts together, when each has an owner; none of a service that is off", |s| {
+    metric("onemac_service_slices", "Total number of slices of a service across the cluster; absent if the service is off", |s| {
         each(s.services.iter().filter(|v| v.mode != "off"), |v| ([("service", v.name.clone())], f64::from(s.slices)))
     }),
-    metric("onemac_slices_acquired_total", "Slices that this host's kernel has begun to accept", |s| plain(s.counters.slices_acquired)),
-    metric("onemac_slices_released_total", "Slices that this host's kernel has ceased to accept", |s| plain(s.counters.slices_released)),
-    metric("onemac_moved_connections", "Connections left on slices that have moved on, by the last scan of conntrack there", |s| {
+    metric("onemac_slices_acquired_total", "Number of slices that this host has taken over", |s| plain(s.counters.slices_acquired)),
+    metric("onemac_slices_released_total", "Number of slices that this host has released", |s| plain(s.counters.slices_released)),
+    metric("onemac_moved_connections", "Number of connections that remain on a host for slices that it has handed over", |s| {
         each(&s.hosts, |h| ([("host", h.name.clone())], f64::from(h.connections)))
     }),
-    metric("onemac_checks_total", "Health checks tried on this host", |s| {
+    metric("onemac_checks_total", "Number of health checks run on this host, by result", |s| {
         all(&s.counters.checks, |(service, it)| each([("passed", it.passed), ("failed", it.failed)], |(result, n)| {
             ([("service", service.clone()), ("result", result.to_owned())], n as f64)
         }))
     }),
-    metric("onemac_backend_healthy", "Whether a real server may get clients of this host; 1 where nothing checks it", |s| {
+    metric("onemac_backend_healthy", "Whether this director considers a real server healthy; 1 if it has no health check", |s| {
         backends(s, |b| Some(f64::from(b.healthy)))
     }),
-    metric("onemac_backend_weight", "The weight of a real server, by the definition or the operator; 0 if it is drained", |s| backends(s, |b| Some(f64::from(b.weight)))),
-    metric("onemac_backend_connections", "TCP connections of a real server by way of this host", |s| backends(s, |b| b.connections.map(f64::from))),
-    metric("onemac_backend_new_connections_total", "Connections that a real server has got by way of this host", |s| backends(s, |b| b.traffic.connections.map(|n| n as f64))),
-    metric("onemac_backend_packets_total", "Packets to a real server by way of this host, and back", |s| of_backends(s, |t| [t.packets_in, t.packets_out])),
-    metric("onemac_backend_bytes_total", "Bytes in these packets", |s| of_backends(s, |t| [t.bytes_in, t.bytes_out])),
-    metric("onemac_backends_failed", "Whether too few real servers of a service are well, and its new clients go to the last resort", |s| {
+    metric("onemac_backend_weight", "Current weight of a real server; 0 if it is drained", |s| backends(s, |b| Some(f64::from(b.weight)))),
+    metric("onemac_backend_connections", "Number of open TCP connections to a real server through this director", |s| backends(s, |b| b.connections.map(f64::from))),
+    metric("onemac_backend_new_connections_total", "Number of connections that this director has forwarded to a real server", |s| backends(s, |b| b.traffic.connections.map(|n| n as f64))),
+    metric("onemac_backend_packets_total", "Number of packets to and from a real server through this director", |s| of_backends(s, |t| [t.packets_in, t.packets_out])),
+    metric("onemac_backend_bytes_total", "Number of bytes to and from a real server through this director", |s| of_backends(s, |t| [t.bytes_in, t.bytes_out])),
+    metric("onemac_backends_failed", "Whether a service has too few healthy real servers, so that new connections go to the sorry server or follow `all_failed`", |s| {
         each(s.services.iter().filter(|v| !v.backends.is_empty()), |v| ([("service", v.name.clone())], f64::from(v.last_resort.is_some())))
     }),
-    metric("onemac_forwarded_connections_total", "Connections that all real servers of a service have got by way of this host", |s| {
+    metric("onemac_forwarded_connections_total", "Number of connections that this director has forwarded for a service", |s| {
         some(&s.services, |it| Some(([("service", it.name.clone())], it.traffic.connections? as f64)))
     }),
-    metric("onemac_forwarded_packets_total", "Packets to all of them by way of this host, and back", |s| of_services(s, |t| [t.packets_in, t.packets_out])),
-    metric("onemac_forwarded_bytes_total", "Bytes in these packets too", |s| of_services(s, |t| [t.bytes_in, t.bytes_out])),
-    metric("onemac_check_results_lost_total", "Results of health checks that found the agent busy", |s| plain(s.counters.checks_lost)),
-    metric("onemac_commits_total", "Changes of slices in the kernel", |s| {
+    metric("onemac_forwarded_packets_total", "Number of packets to and from a service's real servers through this director", |s| of_services(s, |t| [t.packets_in, t.packets_out])),
+    metric("onemac_forwarded_bytes_total", "Number of bytes to and from a service's real servers through this director", |s| of_services(s, |t| [t.bytes_in, t.bytes_out])),
+    metric("onemac_check_results_lost_total", "Number of health check results dropped because the agent was busy", |s| plain(s.counters.checks_lost)),
+    metric("onemac_commits_total", "Number of nftables updates that changed this host's slices, by result", |s| {
         let c = &s.counters.commits;
         each([("done", c.done), ("refused", c.refused)], |(result, n)| ([("result", result.to_owned())], n as f64))
     }),
-    metric("onemac_commit_seconds_total", "Time that these changes took, from the decision to the kernel's answer", |s| plain_f(s.counters.commits.seconds)),
-    metric("onemac_datagrams_total", "Gossip datagrams by what became of them", |s| {
+    metric("onemac_commit_seconds_total", "Total time spent on nftables updates that changed this host's slices", |s| plain_f(s.counters.commits.seconds)),
+    metric("onemac_datagrams_total", "Number of gossip datagrams, by outcome", |s| {
         each(&s.counters.datagrams, |(outcome, n)| ([("outcome", outcome.clone())], *n as f64))
     }),
-    metric("onemac_packets_total", "Packets for the shared addresses: accepted, rejected, or relayed to the new owner of their slice", |s| {
+    metric("onemac_packets_total", "Number of VIP packets by outcome: accepted, rejected, or relayed to the new owner of their slice", |s| {
         all(s.counters.packets.iter().flatten(), |(service, it)| {
             each([("accepted", it.accepted), ("rejected", it.rejected), ("relayed", it.relayed)], |(outcome, n)| {
                 ([("service", service.clone()), ("outcome", outcome.to_owned())], n as f64)
             })
         })
     }),
-    metric("onemac_xdp_dropped_packets_total", "Packets for other hosts' slices that were dropped in the driver (`xdp`)", |s| some(s.xdp_dropped, |n| Some(([], n as f64)))),
-    metric("onemac_conntrack_entries", "Connections that the kernel follows on the whole host", |s| some(s.conntrack, |c| Some(([], c.count as f64)))),
-    metric("onemac_conntrack_entries_limit", "How many it can follow", |s| some(s.conntrack, |c| Some(([], c.max as f64)))),
-    metric("onemac_warnings", "What is not as it should be, as `onemac status` tells it", |s| plain(s.warnings.len() as u64)),
-    metric("onemac_faults", "By kind; `urgent`: clients lose answers", |s| {
+    metric("onemac_xdp_dropped_packets_total", "Number of packets for other hosts' slices that XDP has dropped", |s| some(s.xdp_dropped, |n| Some(([], n as f64)))),
+    metric("onemac_conntrack_entries", "Number of conntrack entries on the whole host", |s| some(s.conntrack, |c| Some(([], c.count as f64)))),
+    metric("onemac_conntrack_entries_limit", "Maximum number of conntrack entries", |s| some(s.conntrack, |c| Some(([], c.max as f64)))),
+    metric("onemac_warnings", "Number of active warnings in `onemac status`", |s| plain(s.warnings.len() as u64)),
+    metric("onemac_faults", "Number of active warnings by kind; `urgent` is true if clients are affected", |s| {
         let mut kinds: BTreeMap<(&str, bool), u32> = BTreeMap::new();
         for it in &s.warnings {
             *kinds.entry((if it.kind.is_empty() { "other" } else { &it.kind }, it.urgent)).or_default() += 1;
         }
         each(kinds, |((kind, urgent), n)| ([("kind", kind.to_owned()), ("urgent", urgent.to_string())], f64::from(n)))
     }),
-    metric("onemac_events_delivered_total", "Events that the command of `on_event` has taken", |s| plain(s.counters.events_delivered)),
-    metric("onemac_events_undelivered_total", "Events that it has not taken", |s| plain(s.counters.events_undelivered)),
-    metric("onemac_log_lines_lost_total", "Lines of the agent's log that nobody read", |s| plain(s.counters.log_lines_lost)),
+    metric("onemac_events_delivered_total", "Number of events delivered to the `on_event` command", |s| plain(s.counters.events_delivered)),
+    metric("onemac_events_undelivered_total", "Number of events that could not be delivered to the `on_event` command", |s| plain(s.counters.events_undelivered)),
+    metric("onemac_log_lines_lost_total", "Number of log lines dropped because the log destination was blocked or closed", |s| plain(s.counters.log_lines_lost)),
 ];
 
 /// Returns a value without labels.
@@ -302,7 +302,7 @@ mod tests {
         status.hosts[0].name = "a\"b".into();
         let text = text(Arc::new(status)).unwrap();
         for line in [
-            "# HELP onemac_lease_lapses_total Leases that ran out while the agent was running",
+            "# HELP onemac_lease_lapses_total Number of times the lease expired while the agent was running",
             "# TYPE onemac_lease_lapses_total counter",
             "# TYPE onemac_host_alive gauge",
             "onemac_host_alive{cluster=\"c\",host=\"a\\\"b\"} 1.0",

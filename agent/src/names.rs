@@ -12,6 +12,12 @@ pub fn some(names: &[impl AsRef<str>]) -> String {
     }
 }
 
+/// Returns a count with its noun, such as "1 slice" or "2 slices".
+pub fn counted(count: impl Into<u64>, noun: &str) -> String {
+    let count = count.into();
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 /// A key by which names are sorted as people count: numbers in them by their value.
 pub fn natural(name: &str) -> Vec<(u64, String)> {
     let mut parts = vec![(0_u64, String::new())];
@@ -34,9 +40,11 @@ pub fn folded<'a>(mut words: impl Iterator<Item = &'a str>, width: usize, indent
     let (mut rows, mut row) = (Vec::new(), words.next().unwrap_or_default().to_owned());
     for word in words {
         if row.chars().count() + word.chars().count() >= width {
-            rows.push(std::mem::replace(&mut row, " ".repeat(indent - 1)));
+            rows.push(std::mem::replace(&mut row, " ".repeat(indent)));
+        } else {
+            row.push(' ');
         }
-        row = row + " " + word;
+        row += word;
     }
     rows.push(row);
     rows

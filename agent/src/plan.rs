@@ -165,7 +165,7 @@ impl Plan {
     /// Returns the plan as a script for people: its comments and the nft text together load with `nft -f`.
     pub fn to_text(&self) -> String {
         let mut text = format!(
-            "# cluster {}, host {}, with {} alive: {} of {} slices\n#\n# link: {} ({} on {}), {}\n",
+            "# cluster {}, host {}, assuming these hosts are up: {}; owns {} of {} slices\n#\n# link: {} ({} on {}), {}\n",
             self.cluster,
             self.host,
             self.alive.join(", "),
@@ -187,15 +187,14 @@ impl Plan {
             text += &format!("#   {address}\n");
         }
         if self.link.own_mac != self.link.mac {
-            text +=
-                &format!("#   its own MAC address, which does not leave the host: {}\n", self.link.own_mac);
+            text += &format!("#   internal MAC address (never sent on the network): {}\n", self.link.own_mac);
         }
         if let Some(group) = &self.link.group {
-            text += &format!("#   joins {group} by IGMP\n");
+            text += &format!("#   joins multicast group {group} (IGMP)\n");
         }
         if let Some(gateway) = &self.gateway {
             text += &format!(
-                "#\n# gateway of the real servers: {} on {}, {}\n",
+                "#\n# gateway for the real servers: {} on {}, {}\n",
                 gateway.name, gateway.on, gateway.mac
             );
             gateway.addresses.iter().for_each(|address| text += &format!("#   {address}\n"));
@@ -204,16 +203,16 @@ impl Plan {
         for setting in &self.sysctls {
             text += &format!("#   {} = {}   ({})\n", setting.name, setting.value, setting.reason);
         }
-        text += "#\n# routing rules before `lookup local`, for this host's own programs:\n";
+        text += "#\n# routing rules (before `lookup local`) for local programs that connect to a VIP:\n";
         text += &format!("#   fwmark {HERE:#x} lookup {HERE_TABLE}\n#   iif lo lookup {PROGRAMS_TABLE}\n");
         if !self.forwarded_by.is_empty() {
-            text += "#\n# real servers are reached by:\n";
+            text += "#\n# forwarding to real servers:\n";
         }
         for (service, by) in &self.forwarded_by {
             text += &format!("#   {service}: {by}\n");
         }
         if !self.ipvs.is_empty() {
-            text += "#\n# the kernel's IPVS:\n";
+            text += "#\n# IPVS table:\n";
             let commands = virtual_services::commands(&self.ipvs);
             let all = commands.iter().chain(&self.synchronisation).chain(&self.timeouts);
             all.for_each(|command| text += &format!("#   {command}\n"));

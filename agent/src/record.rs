@@ -79,14 +79,14 @@ impl Recorder {
         let Some(entries) = &self.entries else { return Ok(()) };
         let why = match entries.try_send(entry) {
             Ok(()) => return Ok(()),
-            Err(TrySendError::Full(_)) => "the disk does not keep up".into(),
+            Err(TrySendError::Full(_)) => "the disk is too slow".into(),
             Err(TrySendError::Disconnected(_)) => self
                 .ended
                 .try_recv()
-                .map_or_else(|_| "its thread has ended".into(), |error| error.to_string()),
+                .map_or_else(|_| "the writer thread exited".into(), |error| error.to_string()),
         };
         self.entries = None;
-        Err(format!("the recording to {} has ended: {why}", self.path.display()))
+        Err(format!("recording to {} has stopped: {why}", self.path.display()))
     }
 
     /// Whether a recording runs.
@@ -137,11 +137,13 @@ fn next(file: &mut impl Read) -> io::Result<Option<Entry>> {
     let Some(&[a, b, c, d]) = read(4)?.as_deref() else { return Ok(None) };
     let len = u32::from_le_bytes([a, b, c, d]);
     if len > ENTRY_MAX {
-        return Err(io::Error::other("this is not a recording of onemac"));
+        return Err(io::Error::other("the file is not a onemac recording"));
     }
     let Some(bytes) = read(len.into())? else { return Ok(None) };
     let entry = postcard::from_bytes(&bytes);
-    entry.map(Some).map_err(|_| io::Error::other("an entry is damaged, or of another version of onemac"))
+    entry
+        .map(Some)
+        .map_err(|_| io::Error::other("an entry is corrupt or was written by another version of onemac"))
 }
 
 #[cfg(test)]
@@ -211,7 +213,7 @@ mod tests {
         let mut recorder = Recorder::to(stalled, Path::new("recording")).unwrap();
         // More entries than the pipe and the queue hold.
         let why = (0..100_000).find_map(|i| recorder.note(Entry::Told(Time(i), Input::Tick)).err()).unwrap();
-        assert!(why.contains("does not keep up"), "{why}");
+        assert!(why.contains("too slow"), "{why}");
         assert_eq!(recorder.note(Entry::Told(Time(0), Input::Tick)), Ok(()), "told once");
         assert!(!recorder.finish(Duration::from_millis(1)), "still at it");
         drop(reader);

@@ -11,7 +11,7 @@ use crate::files::{self, Origin};
 
 /// Creates a directory of the run directory for such records.
 pub fn make_directory(dir: &Path) -> Result<()> {
-    fs::create_dir_all(dir).map_err(cannot!("make the directory {}", dir.display()))
+    fs::create_dir_all(dir).map_err(cannot!("create directory {}", dir.display()))
 }
 
 /// Recorded value and its file.
@@ -32,8 +32,12 @@ impl<T: Default + Serialize + DeserializeOwned> Remembered<T> {
     pub fn load(dir: &Path, name: &str) -> Result<Self> {
         let file = dir.join(name);
         let Ok(text) = fs::read(&file) else { return Ok(Remembered { file, value: T::default() }) };
-        let written: Written<T> = serde_json::from_slice(&text)
-            .map_err(|e| failed!("{} is broken ({e}): remove it, and what it names", file.display()))?;
+        let written: Written<T> = serde_json::from_slice(&text).map_err(|e| {
+            failed!(
+                "{} is corrupt ({e}); undo the changes that it lists by hand, then delete it",
+                file.display()
+            )
+        })?;
         let valid = written.origin.holds(&file)?;
         Ok(Remembered { file, value: if valid { written.value } else { T::default() } })
     }

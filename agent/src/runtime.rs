@@ -6,7 +6,10 @@ use crate::failure::Result;
 
 /// One thread is enough for all that an agent has to say; the rules have their own.
 pub fn runtime() -> Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(cannot!("start the runtime"))
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(cannot!("start the async runtime"))
 }
 
 /// Starts a thread of this name, which nobody joins.

@@ -83,9 +83,9 @@ impl Secrets {
             }
             if let Some(digits) = line.strip_prefix("seed") {
                 let bytes = bytes(digits.trim())
-                    .ok_or_else(|| format!("line {number} is not `seed` and 64 hex digits"))?;
+                    .ok_or_else(|| format!("line {number} must be `seed` followed by 64 hex digits"))?;
                 if let Some((first, _)) = seed.replace((number, bytes)) {
-                    return Err(format!("lines {first} and {number} are both a seed: one is too many"));
+                    return Err(format!("lines {first} and {number} both set the seed; remove one"));
                 }
                 continue;
             }
@@ -93,23 +93,24 @@ impl Secrets {
                 .map(Secret)
                 .ok_or_else(|| format!("line {number} is not 64 hex digits (32 bytes)"))?;
             if let Some((first, _)) = secrets.iter().find(|(_, other)| *other == secret) {
-                return Err(format!("lines {first} and {number} are the same secret: remove one"));
+                return Err(format!("lines {first} and {number} contain the same secret; remove one"));
             }
             secrets.push((number, secret));
         }
         let mut secrets = secrets.into_iter();
-        let (_, first) =
-            secrets.next().ok_or("it holds no secret: 64 hex digits (32 bytes), see `onemac keygen`")?;
+        let (_, first) = secrets
+            .next()
+            .ok_or("the file contains no secret; expected 64 hex digits (32 bytes), see `onemac keygen`")?;
         let second = secrets.next();
         if let Some((third, _)) = secrets.next() {
             return Err(format!(
-                "line {third} is a third secret: at most two are accepted, finish one change first"
+                "line {third} is a third secret, but at most two are allowed; finish the current rotation first"
             ));
         }
         if let (Some((number, _)), None) = (&second, &seed) {
             return Err(format!(
-                "line {number} is a second secret, but no line says `seed`, by which clients are divided: begin \
-                 with the file of one secret and `{ADD}`"
+                "line {number} is a second secret, but the `seed` line is missing; restore the file with one secret and \
+                 run `{ADD}`"
             ));
         }
         let hash_key = seed.map_or_else(|| first.hash_key(), |(_, bytes)| bytes);
@@ -123,27 +124,27 @@ impl Secrets {
         let (mut file, metadata) = opened.map_err(|e| {
             let advice = match e.kind() {
                 ErrorKind::PermissionDenied => {
-                    "run this as root, and let root own the file: chown root:root FILE"
+                    "run this command as root, and make root the file's owner (`chown root:root FILE`)"
                 }
-                _ => "make one with `onemac keygen` and copy the same file to every host",
+                _ => "create it with `onemac keygen` and copy the same file to every host",
             };
-            usage!("cannot read the secret {shown}: {e}; {advice}")
+            usage!("cannot read the secret file {shown}: {e}; {advice}")
         })?;
         if metadata.is_dir() {
             return Err(usage!(
-                "the secret {shown} is a directory: name the file that `onemac keygen` has made"
+                "the secret file {shown} is a directory; set `secret_file` to the file created by `onemac keygen`"
             ));
         }
         if metadata.mode() & 0o077 != 0 {
             let mode = metadata.mode() & 0o7777;
             return Err(usage!(
-                "the secret {shown} can be read or changed by others (mode {mode:04o}): chmod 600 {shown}, and \
-                 consider a new one if it has been so for long"
+                "the secret file {shown} is accessible to other users (mode {mode:04o}); run `chmod 600 {shown}`, and \
+                 consider rotating the secret"
             ));
         }
         let mut text = String::new();
-        file.read_to_string(&mut text).map_err(|e| usage!("cannot read the secret {shown}: {e}"))?;
-        Self::parse(&text).map_err(|why| usage!("the secret {shown}: {why}"))
+        file.read_to_string(&mut text).map_err(|e| usage!("cannot read the secret file {shown}: {e}"))?;
+        Self::parse(&text).map_err(|why| usage!("invalid secret file {shown}: {why}"))
     }
 
     /// Returns the seed of the client hash. It is secret, so that no outsider can choose clients that all fall on one host.
@@ -188,12 +189,13 @@ impl Secrets {
     pub fn to_text(&self) -> String {
         let mut text = String::new();
         if self.second.is_some() || self.hash_key != self.first.hash_key() {
-            text += "# By the seed clients are divided among the hosts: it stays when the secret changes.\n";
+            text += "# The seed determines how clients are divided among the hosts. It stays the same when the secret is \
+                 rotated.\n";
             text += &format!("seed {}\n", hex(&self.hash_key));
         }
         if let Some(second) = &self.second {
             text += &format!(
-                "# {} is spoken to every host that accepts it, {} is also accepted: see `{DROP}`.\n",
+                "# {} is used with every host that accepts it. {} is still accepted until you run `{DROP}`.\n",
                 self.first.id(),
                 second.id()
             );
@@ -278,11 +280,16 @@ mod tests {
     fn what_is_wrong_with_two_secrets_is_said_with_its_line() {
         let [a, b, c] = [1, 2, 3].map(|n| secret(n).to_hex());
         let seed = format!("seed {c}");
-        assert!(why(&format!("{a}\n{b}")).contains("line 2 is a second secret, but no line says `seed`"));
+        assert!(
+            why(&format!("{a}\n{b}")).contains("line 2 is a second secret, but the `seed` line is missing")
+        );
         assert!(why(&format!("{seed}\n{a}\n{b}\n{c}")).contains("line 4 is a third secret"));
-        assert!(why(&format!("{seed}\n{a}\n\n{a}")).contains("lines 2 and 4 are the same secret"));
-        assert!(why(&format!("{seed}\n{seed}\n{a}")).contains("lines 1 and 2 are both a seed"));
-        assert!(why(&format!("seed {}\n{a}", &c[1..])).contains("line 1 is not `seed` and 64 hex digits"));
+        assert!(why(&format!("{seed}\n{a}\n\n{a}")).contains("lines 2 and 4 contain the same secret"));
+        assert!(why(&format!("{seed}\n{seed}\n{a}")).contains("lines 1 and 2 both set the seed"));
+        assert!(
+            why(&format!("seed {}\n{a}", &c[1..]))
+                .contains("line 1 must be `seed` followed by 64 hex digits")
+        );
     }
 
     #[test]

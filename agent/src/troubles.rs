@@ -1,56 +1,72 @@
-//! Faults as people read them: those with one remedy stand together, those with one cause are one sentence, and what costs clients
-//! their answers comes first. The status as JSON has each fault by itself.
+//! Summarises the status's warnings for people: urgent ones come first, those with the same advice are listed together, and those
+//! with the same cause are merged into one sentence. The JSON status lists each warning separately.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::conditions::{Unhealthy, subject_state};
 use crate::messages::{About, Status, Warning};
 use crate::names::{natural, some};
 
 /// Longest part of a check's error that is shown, in characters. Commands write anything.
-const SHOWN: usize = 70;
+const SHOWN: usize = 100;
 /// Maximum number of sentences above one remedy.
 const SENTENCES: usize = 3;
 
-/// Faults with the same remedy.
+/// Warnings with the same code and advice.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Trouble {
+    /// Empty if the agent is of a release without codes.
+    pub code: String,
     /// One sentence for each cause.
     pub what: Vec<String>,
     pub remedy: String,
 }
 
-/// State of services or hosts, with the reason as far as it does not differ from one to the next.
+impl Trouble {
+    /// Returns the sentences, each followed by the code.
+    pub fn lines(&self) -> impl Iterator<Item = String> {
+        self.what.iter().map(|what| with_code(what, &self.code))
+    }
+}
+
+pub fn with_code(what: &str, code: &str) -> String {
+    if code.is_empty() { what.into() } else { format!("{what} [{code}]") }
+}
+
+/// State of services or hosts, with the part of the reason that they have in common.
 type Cause = (String, Option<String>);
 
 /// Groups the warnings of a status.
 pub fn troubles(status: &Status) -> Vec<Trouble> {
-    let mut by_remedy: Vec<(&str, Vec<&Warning>)> = Vec::new();
-    // The sort is stable: apart from urgency the agent's order holds.
+    let mut groups: Vec<Vec<&Warning>> = Vec::new();
     let mut warnings: Vec<&Warning> =
-        status.warnings.iter().filter(|it| !is_behind_firewall(it, status)).collect();
+        status.warnings.iter().filter(|it| !is_caused_by_firewall(it, status)).collect();
+    // The sort is stable, so the agent's order is kept otherwise.
     warnings.sort_by_key(|warning| !warning.urgent);
     for warning in warnings {
-        match by_remedy.iter_mut().find(|(remedy, _)| *remedy == warning.advice) {
-            Some((_, group)) => group.push(warning),
-            None => by_remedy.push((&warning.advice, vec![warning])),
+        match groups
+            .iter_mut()
+            .find(|group| (&group[0].code, &group[0].advice) == (&warning.code, &warning.advice))
+        {
+            Some(group) => group.push(warning),
+            None => groups.push(vec![warning]),
         }
     }
     let alive = status.hosts.iter().filter(|host| host.alive).map(|host| host.name.as_str()).collect();
-    let trouble = |(remedy, group): (&str, Vec<&Warning>)| Trouble {
+    let trouble = |group: Vec<&Warning>| Trouble {
+        code: group[0].code.clone(),
         what: sentences(&group, &alive),
-        remedy: remedy.into(),
+        remedy: group[0].advice.clone(),
     };
-    by_remedy.into_iter().map(trouble).collect()
+    groups.into_iter().map(trouble).collect()
 }
 
-/// Whether a service is ill because of a firewall, which another warning names: its server needs no repair.
-fn is_behind_firewall(warning: &Warning, status: &Status) -> bool {
+/// Whether a service is unhealthy on this host while the local firewall blocks it. The firewall's warning then has the better
+/// advice.
+fn is_caused_by_firewall(warning: &Warning, status: &Status) -> bool {
     let Some(About { service: Some(service), on: Some(host), .. }) = &warning.about else { return false };
-    let firewall = format!("the firewall of this host drops every client of {service} (");
-    // Other hosts' warnings begin with their names.
-    let there = if *host == status.host { firewall } else { format!("{host}: {firewall}") };
-    status.warnings.iter().any(|other| other.what.starts_with(&there))
+    *host == status.host && status.warnings.iter().any(|other| other.blocked_services.contains(service))
 }
 
 /// Faults with one cause.
@@ -93,7 +109,7 @@ fn sentences(warnings: &[&Warning], alive: &BTreeSet<&str>) -> Vec<String> {
             continue;
         }
         let why = match errors.len() {
-            1 => errors.first().map(|error| brief(error)),
+            1 => errors.first().map(|error| brief(&Unhealthy::decode(error).to_string())),
             _ => why,
         };
         let mut by_places: BTreeMap<BTreeSet<&str>, Vec<&str>> = BTreeMap::new();
@@ -109,7 +125,7 @@ fn sentences(warnings: &[&Warning], alive: &BTreeSet<&str>) -> Vec<String> {
     what.extend(told.into_iter().map(|it| it.text(alive)));
     if let Some(first) = rest.first() {
         let services: BTreeSet<&str> = rest.iter().flat_map(|it| &it.services).copied().collect();
-        let why = Some("other reasons, see `onemac status --json`".to_owned());
+        let why = Some("various other errors, see `onemac status --json`".to_owned());
         let rest = Sentence {
             services: services.into_iter().collect(),
             places: BTreeSet::new(),
@@ -128,8 +144,9 @@ impl Sentence<'_> {
         places.sort_by_cached_key(|place| natural(place));
         let is_host = self.services == [""];
         let subjects = if is_host { &places } else { &self.services };
-        let is = if subjects.len() == 1 { "is" } else { "are" };
-        let mut text = format!("{} {is} {}", some(subjects), self.state);
+        let noun = if is_host { "host" } else { "service" };
+        let (plural, is) = if subjects.len() == 1 { ("", "is") } else { ("s", "are") };
+        let mut text = format!("{noun}{plural} {} {is} {}", some(subjects), subject_state(&self.state));
         if !is_host && !places.is_empty() {
             text += &match places.len() > 2 && self.places == *alive {
                 true => format!(" on all {} hosts", places.len()),
@@ -146,6 +163,7 @@ impl Sentence<'_> {
 /// The cause without what differs from service to service: the address that was asked, and the number of the others.
 fn cause(about: &About) -> Cause {
     let short = |why: &String| {
+        let why = &Unhealthy::decode(why).to_string();
         let why = match why.split_once(": ") {
             Some((place, rest)) if place.rsplit_once('/').is_some_and(|(it, _)| is_address(it)) => rest,
             _ => why,
@@ -174,7 +192,23 @@ fn brief(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::conditions::{Condition, Failover};
     use crate::messages::{Problem, example};
+
+    fn unhealthy(service: &str, host: &str, reason: &str) -> Warning {
+        let (service, host, reason) = (service.into(), host.into(), reason.into());
+        Problem::from(Condition::ServiceUnhealthy { service, host, reason, failover: Failover::Moved }).into()
+    }
+
+    fn down(host: &str) -> Warning {
+        Problem::from(Condition::HostDown {
+            host: host.into(),
+            silent_s: 9,
+            partitioned: false,
+            serving: true,
+        })
+        .into()
+    }
 
     /// The sentences above the remedies, for services that are ill: name, place, reason.
     fn told(ill: &[(&str, &str, &str)]) -> Vec<String> {
@@ -183,8 +217,7 @@ mod tests {
         third.name = "c".into();
         status.hosts.push(third);
         for (service, on, why) in ill {
-            let about = About::service(service, "ill").on(on).because(Some((*why).into()));
-            status.warnings.push(Problem::new(format!("{service} on {on}"), "repair").about(about).into());
+            status.warnings.push(unhealthy(service, on, why));
         }
         let troubles = troubles(&status);
         assert_eq!(troubles.len(), 1, "{troubles:?}");
@@ -192,18 +225,24 @@ mod tests {
     }
 
     #[test]
-    fn one_cause_is_one_sentence() {
+    fn same_cause_is_merged() {
         let refused = "192.0.2.53:25/tcp: connection refused (1 more failed)";
-        assert_eq!(told(&[("mail", "b", refused)]), [format!("mail is ill on b: {refused}")]);
+        assert_eq!(told(&[("mail", "b", refused)]), [format!("service mail is unhealthy on b: {refused}")]);
         let everywhere = ["a", "b", "c"].map(|host| ("mail", host, refused));
-        assert_eq!(told(&everywhere), [format!("mail is ill on all 3 hosts: {refused}")]);
+        assert_eq!(told(&everywhere), [format!("service mail is unhealthy on all 3 hosts: {refused}")]);
         let other = "[2001:db8::53]:80/tcp: connection refused";
         let both = [("mail", "a", refused), ("web", "a", other), ("dns", "b", "SERVFAIL")];
-        assert_eq!(told(&both), ["mail, web are ill on a: connection refused", "dns is ill on b: SERVFAIL"]);
+        assert_eq!(
+            told(&both),
+            [
+                "services mail, web are unhealthy on a: connection refused",
+                "service dns is unhealthy on b: SERVFAIL"
+            ]
+        );
     }
 
     #[test]
-    fn output_of_commands_is_short_and_many_reasons_too() {
+    fn long_errors_and_many_causes_are_shortened() {
         let long = "y ".repeat(500_000);
         let said = told(&[
             ("a", "a", &long),
@@ -211,37 +250,38 @@ mod tests {
             ("c", "a", "1"),
             ("d", "a", "2"),
         ]);
-        assert!(said.iter().all(|line| line.len() < 100), "{said:?}");
+        assert!(said.iter().all(|line| line.len() < SHOWN + 40), "{said:?}");
         assert_eq!(said.len(), SENTENCES);
         let binary = told(&[("b", "a", "\u{fffd}ELF\u{fffd}\u{fffd} \n x")]);
-        assert_eq!(binary, ["b is ill on a: ELF x"]);
+        assert_eq!(binary, ["service b is unhealthy on a: ELF x"]);
     }
 
     #[test]
-    fn a_firewall_is_the_cause_and_not_the_server_behind_it() {
+    fn firewall_warning_replaces_the_health_warning_that_it_explains() {
         let mut status = example();
-        let ill =
-            |host: &str| Problem::new("ill", "repair").about(About::service("web", "ill").on(host)).into();
-        let closed = "the firewall of this host drops every client of web (tcp 80 at 192.0.2.80)";
-        status.warnings = vec![ill("b"), ill(&status.host), Warning::new(format!("b: {closed}"), "accept")];
-        assert_eq!(troubles(&status).len(), 2);
-        status.warnings.push(Warning::new(closed, "accept"));
-        let remedies: Vec<String> = troubles(&status).into_iter().map(|trouble| trouble.remedy).collect();
-        assert_eq!(remedies, ["accept"]);
+        let firewall = Warning { blocked_services: vec!["web".into()], ..Warning::new("blocked", "accept") };
+        let failing = [("web", "a"), ("web", "b"), ("dns", "a")];
+        status.warnings = failing.map(|(service, host)| unhealthy(service, host, "timeout")).into();
+        status.warnings.push(firewall);
+        let shown: Vec<String> = troubles(&status).into_iter().flat_map(|trouble| trouble.what).collect();
+        assert_eq!(
+            shown,
+            ["service dns is unhealthy on a: timeout", "service web is unhealthy on b: timeout", "blocked"]
+        );
     }
 
     #[test]
-    fn what_costs_answers_comes_first() {
+    fn urgent_warnings_come_first() {
         let mut status = example();
         status.warnings = vec![
             Warning::new("log lines are lost", "look"),
-            Problem::new("b is gone: silent for 9 s", "check").about(About::host("b", "gone")).into(),
-            Problem::new("nobody serves", "resume").urgent_if(true).into(),
+            down("b"),
+            Problem::new("outage", "resume").urgent_if(true).into(),
         ];
         let first =
             |status: &Status| troubles(status).into_iter().map(|it| it.what[0].clone()).collect::<Vec<_>>();
-        assert_eq!(first(&status), ["nobody serves", "log lines are lost", "b is gone: silent for 9 s"]);
-        status.warnings.push(Problem::new("", "check").about(About::host("a", "gone")).into());
-        assert_eq!(first(&status)[2], "a, b are gone");
+        assert_eq!(first(&status), ["outage", "log lines are lost", "host b is down: no heartbeat for 9 s"]);
+        status.warnings.push(down("a"));
+        assert_eq!(first(&status)[2], "hosts a, b are down");
     }
 }

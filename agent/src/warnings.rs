@@ -2,6 +2,7 @@
 //!
 //! A part of the agent that notices a fault raises a warning under a key of its own, and clears it when the fault is over. The
 //! log gets a line when a warning begins, when its text changes, and when it ends; the status lists the present ones.
+//! The key is the warning's `kind` in the status, and selects its code in [`crate::conditions::codes`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use onemac_core::time::Time;
 use parking_lot::Mutex;
 
 use crate::clock;
+use crate::conditions::Code;
 use crate::events::{Events, Kind, Level, News};
 use crate::messages::Warning;
 
@@ -53,9 +55,14 @@ impl Warnings {
 
     /// Raises a warning, with advice, until [`clear`](Self::clear).
     pub fn raise(&self, key: &str, what: impl Into<String>, advice: impl Into<String>) {
-        let warning = Warning::new(what, advice);
+        self.raise_warning(key, Warning::new(what, advice));
+    }
+
+    /// Like [`raise`](Self::raise), for a warning with more fields. Its code comes from the key.
+    pub fn raise_warning(&self, key: &str, warning: Warning) {
+        let warning = warning.code(Code::of_kind(key));
         let before = self.standing.lock().insert(key.to_owned(), warning.clone());
-        let line = format!("{}; {}", warning.what, warning.advice);
+        let line = format!("{} [{}]; {}", warning.what, warning.code, warning.advice);
         match before {
             // The command of `on_event` would get its own failure.
             None if key == ON_EVENT => tracing::warn!("{line}"),
@@ -90,8 +97,8 @@ impl Warnings {
     pub fn clear(&self, key: &str) {
         let Some(Warning { what, .. }) = self.standing.lock().remove(key) else { return };
         match key {
-            ON_EVENT => tracing::info!("over: {what}"),
-            _ => self.events.tell(News::new(Kind::WarningOver, Level::Info, format!("over: {what}"))),
+            ON_EVENT => tracing::info!("resolved: {what}"),
+            _ => self.events.tell(News::new(Kind::WarningOver, Level::Info, format!("resolved: {what}"))),
         }
     }
 
@@ -121,7 +128,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_warning_stands_until_it_is_cleared() {
+    fn key_selects_the_code() {
+        let warnings = Warnings::default();
+        for key in OF_CLIENTS {
+            warnings.raise(key, "what", "advice");
+        }
+        let listed = warnings.list();
+        assert!(listed.iter().all(|warning| warning.code != "other"), "{listed:?}");
+        assert_eq!(warnings.standing("conntrack").unwrap().code, "conntrack-full");
+    }
+
+    #[test]
+    fn warning_is_listed_until_cleared() {
         let warnings = Warnings::default();
         warnings.raise("arp", "nobody answers", "do this");
         warnings.clone().raise("arp", "nobody answers at all", "do that");

@@ -224,7 +224,7 @@ fn keygen_writes_a_private_file_and_never_over_another() {
     let two = fs::read_to_string(&file).unwrap();
     assert!(two.ends_with(&one) && two.contains("\nseed "), "{two}");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-    assert!(bad(1, &["keygen", "--add", &file]).contains("two secrets already"));
+    assert!(bad(1, &["keygen", "--add", &file]).contains("already contains two secrets"));
     assert!(good(&["keygen", "--drop", &file]).contains("onemac reload"));
     let after = fs::read_to_string(&file).unwrap();
     assert!(!after.contains(one.trim()) && after.contains("\nseed "), "{after}");
@@ -257,6 +257,22 @@ fn an_agent_that_hangs_up_ends_no_command_without_a_word() {
 }
 
 #[test]
+fn explain_lists_and_explains_every_code() {
+    let list = good(&["explain"]);
+    let codes: Vec<&str> =
+        list.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).collect();
+    assert!(codes.contains(&"gateway-unreachable") && codes.len() > 50, "{list}");
+    for code in codes {
+        let text = good(&["explain", code]);
+        assert!(text.starts_with(&format!("{code}: ")) && text.contains("\nWhat to do: "), "{text}");
+    }
+    assert_eq!(good(&["explain", "[host-down]"]), good(&["explain", "host-down"]));
+    assert!(bad(2, &["explain", "gateway"]).contains("gateway-unreachable"));
+    assert!(bad(2, &["explain", "no-such-code"]).contains("`onemac explain`"));
+    assert!(complete(&["explain", "host-d"]).contains("host-down"));
+}
+
+#[test]
 fn wrong_usage_is_two() {
     for args in [&["sttus"][..], &["plan"], &["owner", "192.0.2.1", "--alive", "ns1"], &[]] {
         bad(2, args);
@@ -271,7 +287,7 @@ fn an_imported_definition_checks_and_what_is_lost_is_told() {
     let table = "-A -t 192.0.2.80:80 -s rr\n-a -t 192.0.2.80:80 -r 10.0.0.1:80 -g -w 1\n";
     let whole = dir.write("whole.rules", table, 0o644);
     let definition = dir.write("whole.yaml", &good(&["import", "ipvsadm", &whole]), 0o644);
-    assert!(good(&["check", &definition]).contains("1 shared address,"));
+    assert!(good(&["check", &definition]).contains("1 VIP,"));
     let part = dir.write("part.rules", &format!("{table}--set 900 120 300\n"), 0o644);
     let out = onemac(&["import", "ipvsadm", &part]);
     assert_eq!((out.status.code(), out.stdout), (Some(1), fs::read(&definition).unwrap()));
@@ -330,7 +346,7 @@ fn help_manual_and_completions_know_every_command() {
     }
     bad(2, &["man", "drian"]);
     bad(2, &["man", "backend", "ad"]);
-    assert!(help.contains("Exit codes: 0 done, 1 failed, 2 wrong usage or configuration, 3 no agent"));
+    assert!(help.contains("Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 no agent"));
 }
 
 #[test]

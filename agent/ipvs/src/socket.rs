@@ -17,16 +17,16 @@ use crate::table::{Key, Present, SyncDaemon, Timeouts};
 pub enum Error {
     /// The kernel has no IPVS.
     #[error(
-        "this kernel has no IPVS: load its module (modprobe ip_vs; Debian's kernels have it), or use what `engine: nft` can do"
+        "this kernel has no IPVS; load the module (`modprobe ip_vs`), or use `engine: nft` if it supports your settings"
     )]
     NoIpvs,
     /// The module of a scheduler is not loaded.
     #[error(
-        "the kernel has no scheduler {0}: load its module (modprobe ip_vs_{0}), or choose another `scheduler`"
+        "IPVS scheduler {0} is not available; load the module (`modprobe ip_vs_{0}`), or choose another `scheduler`"
     )]
     NoScheduler(String),
     /// The kernel refused a change.
-    #[error("the kernel refused `{what}`: {errno}")]
+    #[error("the kernel rejected `{what}`: {errno}")]
     Refused {
         /// The change, as a command of ipvsadm.
         what: String,
@@ -73,7 +73,7 @@ impl Ipvs {
         let ask = Message::new(GET_FAMILY, |w: &mut Writer| w.text(FAMILY_NAME, "IPVS"));
         let answers = match ipvs.ask(&ask, 0) {
             Err(Failure::Kernel(Errno::ENOENT)) => return Err(Error::NoIpvs),
-            other => other.map_err(|failure| failure.of("ask for IPVS"))?,
+            other => other.map_err(|failure| failure.of("look up the IPVS netlink family"))?,
         };
         let family = answers.first().and_then(|attributes| Reader(attributes).u16(FAMILY_ID));
         ipvs.family = family.ok_or(Error::NoIpvs)?;
@@ -109,7 +109,7 @@ impl Ipvs {
                 Change::DeleteService(_) | Change::DeleteDestination(..),
             ) => Ok(()),
             (Err(Failure::Kernel(errno)), _) => Err(Error::Refused { what: change.to_string(), errno }),
-            (Err(Failure::Socket(e)), _) => Err(Error::Socket("talk to the kernel's IPVS", e)),
+            (Err(Failure::Socket(e)), _) => Err(Error::Socket("communicate with IPVS", e)),
         }
     }
 
@@ -158,7 +158,7 @@ impl Ipvs {
         match self.ask(message, ACK) {
             Ok(_) => Ok(()),
             Err(Failure::Kernel(errno)) => Err(Error::Refused { what: what(), errno }),
-            Err(Failure::Socket(e)) => Err(Error::Socket("talk to the kernel's IPVS", e)),
+            Err(Failure::Socket(e)) => Err(Error::Socket("communicate with IPVS", e)),
         }
     }
 

@@ -8,6 +8,7 @@ use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use clap_complete::env::{CompleteEnv, Shells};
 
 use super::{DEFAULT_DEFINITION, examples};
+use crate::conditions::Code;
 use crate::control::{DEFAULT_RUN_DIR, client};
 use crate::messages::Status;
 use crate::runtime::runtime;
@@ -36,6 +37,11 @@ fn named(command: Command) -> Command {
     let offer = |arg: Arg| match arg.get_id().as_str() {
         "host" | "alive" => arg.add(ArgValueCandidates::new(|| names().0)),
         "service" => arg.add(ArgValueCandidates::new(|| names().1)),
+        "code" => arg.add(ArgValueCandidates::new(|| {
+            Code::all()
+                .map(|code| CompletionCandidate::new(code.id).help(Some(code.title.into())))
+                .collect::<Vec<_>>()
+        })),
         _ => arg,
     };
     command.mut_args(offer).mut_subcommands(named)

@@ -9,107 +9,143 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
     (
         "run",
         &[
-            ("onemac run --config /etc/onemac/cluster.yaml", "as the systemd unit does"),
+            ("onemac run --config /etc/onemac/cluster.yaml", "Run the agent as the systemd unit does"),
             (
                 "onemac run --config cluster.yaml --host ns1 --record night.rec",
-                "keep what `onemac replay` needs",
+                "Record a run for `onemac replay`",
             ),
         ],
     ),
-    ("check", &[("onemac check /etc/onemac/cluster.yaml", "every error at once")]),
+    ("check", &[("onemac check /etc/onemac/cluster.yaml", "Validate the installed config file")]),
     (
         "plan",
         &[
-            ("onemac plan cluster.yaml --host ns1", "all that an agent would install on ns1"),
-            ("onemac plan cluster.yaml --host ns1 --short", "the same on one screen"),
-            ("onemac plan cluster.yaml --host ns1 --alive ns1,ns3", "the same while ns2 is dead"),
+            ("onemac plan cluster.yaml --host ns1", "Show everything that the agent would set up on ns1"),
+            ("onemac plan cluster.yaml --host ns1 --short", "Show a one-screen summary"),
+            ("onemac plan cluster.yaml --host ns1 --alive ns1,ns3", "Show the plan for when ns2 is down"),
         ],
     ),
     (
         "owner",
         &[
-            ("onemac owner 198.51.100.7", "which host has this client"),
+            ("onemac owner 198.51.100.7", "Find the host that serves this client"),
             (
                 "onemac owner 198.51.100.7 --service dns --config cluster.yaml --alive ns1,ns3",
-                "without an agent",
+                "Compute the owner offline, assuming that ns2 is down",
             ),
         ],
     ),
     (
         "status",
         &[
-            ("onemac status", "who serves, what is wrong, what to do"),
-            ("onemac status --check --service dns", "exit code 0 if this host serves dns"),
+            ("onemac status", "Show the hosts and any warnings"),
+            ("onemac status --check --service dns", "Exit with 0 if this host is serving dns"),
         ],
     ),
     (
         "doctor",
         &[
-            ("onemac doctor", "beside a running agent"),
-            ("onemac doctor /etc/onemac/cluster.yaml", "before the first start"),
+            ("onemac doctor", "Check the running agent and its host"),
+            ("onemac doctor /etc/onemac/cluster.yaml", "Check this host before the first start"),
         ],
     ),
-    ("slices", &[("onemac slices", "a map of the slices")]),
-    ("events", &[("onemac events --follow --json", "one object a line, until interrupted")]),
-    ("metrics", &[("onemac metrics", "in the text format of Prometheus")]),
-    ("top", &[("onemac top", "the cluster, live")]),
+    (
+        "explain",
+        &[("onemac explain", "List all warning codes"), ("onemac explain host-down", "Explain one code")],
+    ),
+    ("slices", &[("onemac slices", "Print a map of slice ownership")]),
+    ("events", &[("onemac events --follow --json", "Stream events as JSON")]),
+    ("metrics", &[("onemac metrics", "Print all metrics once")]),
+    ("top", &[("onemac top", "Monitor the cluster")]),
     (
         "drain",
         &[
-            ("onemac drain --wait", "until this host has no connections left"),
-            ("onemac drain --host ns2 --service dns", "DNS alone, from another host"),
+            ("onemac drain --wait", "Drain this host and wait for its connections to close"),
+            ("onemac drain --host ns2 --service dns", "Drain only the dns service on ns2"),
         ],
     ),
-    ("resume", &[("onemac resume --host ns2", "ns2 takes its share again")]),
-    ("weight", &[("onemac weight ns2 3", "three times the share of a host with weight 1")]),
-    ("backend list", &[("onemac backend list --service web", "the servers of web, as this host sees them")]),
-    ("backend weight", &[("onemac backend weight 192.0.2.21 2", "twice the share of weight 1")]),
-    ("backend drain", &[("onemac backend drain 192.0.2.21", "no new clients; connections stay")]),
-    ("backend add", &[("onemac backend add 192.0.2.23 --weight 2", "until the definition says otherwise")]),
-    ("backend remove", &[("onemac backend remove 192.0.2.22", "connections stay until they end")]),
+    ("resume", &[("onemac resume --host ns2", "Put ns2 back in service")]),
+    ("weight", &[("onemac weight ns2 3", "Give ns2 three times the share of a host with weight 1")]),
+    ("backend list", &[("onemac backend list --service web", "List the real servers of web")]),
+    (
+        "backend weight",
+        &[("onemac backend weight 192.0.2.21 2", "Give a server twice the share of one with weight 1")],
+    ),
+    ("backend drain", &[("onemac backend drain 192.0.2.21", "Stop sending new connections to a server")]),
+    (
+        "backend add",
+        &[("onemac backend add 192.0.2.23 --weight 2", "Add a server without editing the configuration")],
+    ),
+    (
+        "backend remove",
+        &[("onemac backend remove 192.0.2.22", "Remove a server and let its connections finish")],
+    ),
     (
         "backend reset",
-        &[("onemac backend reset --service web", "the servers of web are as the definition has them")],
+        &[("onemac backend reset --service web", "Undo all runtime changes to the servers of web")],
     ),
-    ("reload", &[("onemac reload --wait", "on the last host: until the new definition is in force")]),
     (
-        "apply",
-        &[(
-            "onemac apply",
-            "after the definition was edited on this host: all living hosts take it, or none",
-        )],
+        "reload",
+        &[("onemac reload --wait", "Reload the last host and wait until the new configuration is active")],
     ),
-    ("restart", &[("onemac restart", "after the program was replaced")]),
-    ("replay", &[("onemac replay night.rec", "each decision, with what led to it")]),
-    ("clean", &[("onemac clean", "after an agent was killed and is not to come back")]),
+    ("apply", &[("onemac apply", "Distribute this host's edited config file to all running hosts")]),
+    ("restart", &[("onemac restart", "Switch to the new binary after a package upgrade")]),
+    ("replay", &[("onemac replay night.rec", "Print the decisions in a recording")]),
+    ("clean", &[("onemac clean", "Clean up after an agent that was killed")]),
     (
         "keygen",
         &[
-            ("onemac keygen /etc/onemac/secret.key", "for a new cluster"),
-            ("onemac keygen --add /etc/onemac/secret.key", "the first step of a change"),
+            ("onemac keygen /etc/onemac/secret.key", "Create the secret for a new cluster"),
+            ("onemac keygen --add /etc/onemac/secret.key", "Start a secret rotation"),
         ],
     ),
     (
         "realserver plan",
-        &[("onemac realserver plan cluster.yaml --service web", "the commands and their reasons")],
+        &[(
+            "onemac realserver plan cluster.yaml --service web",
+            "Show the required commands and why they are needed",
+        )],
     ),
     (
         "realserver apply",
-        &[("onemac realserver apply cluster.yaml --service web", "on the real server, at each boot")],
+        &[(
+            "onemac realserver apply cluster.yaml --service web",
+            "Configure the real server (run this at every boot)",
+        )],
     ),
     (
         "realserver clean",
-        &[("onemac realserver clean cluster.yaml --service web", "what apply did is undone")],
+        &[("onemac realserver clean cluster.yaml --service web", "Undo the changes made by `apply`")],
     ),
     (
         "import ipvsadm",
-        &[("onemac import ipvsadm /etc/ipvsadm.rules", "the definition goes to standard output")],
+        &[("onemac import ipvsadm /etc/ipvsadm.rules", "Convert saved IPVS rules and print the result")],
     ),
-    ("import keepalived", &[("onemac import keepalived /etc/keepalived/keepalived.conf", "the same")]),
-    ("completions", &[("onemac completions bash", "for /usr/share/bash-completion/completions/onemac")]),
+    (
+        "import keepalived",
+        &[(
+            "onemac import keepalived /etc/keepalived/keepalived.conf",
+            "Convert a keepalived \
+         configuration and print the result",
+        )],
+    ),
+    (
+        "completions",
+        &[(
+            "onemac completions bash",
+            "Print the script to install as /usr/share/bash-completion/completions/onemac",
+        )],
+    ),
     (
         "man",
-        &[("onemac man backend add", "of a command"), ("onemac man onemac.yaml", "of the definition's keys")],
+        &[
+            ("onemac man backend add", "Print the page for a command"),
+            (
+                "onemac man onemac.yaml",
+                "Print the page for the \
+             config file format",
+            ),
+        ],
     ),
 ];
 
@@ -119,7 +155,8 @@ pub(crate) const RELATED: &[(&str, &[&str])] = &[
     ("check", &["plan", "doctor"]),
     ("plan", &["check"]),
     ("owner", &["slices", "status"]),
-    ("status", &["doctor", "top", "events", "metrics"]),
+    ("status", &["explain", "doctor", "top", "events", "metrics"]),
+    ("explain", &["status", "doctor"]),
     ("doctor", &["status"]),
     ("slices", &["owner"]),
     ("events", &["status"]),

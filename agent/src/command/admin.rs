@@ -28,7 +28,7 @@ pub fn tell(run_dir: &Path, host: Option<String>, command: AdminCommand) -> Resu
 /// Error for a name that may be a host's or a service's.
 pub fn which(command: &str, name: &str) -> Failure {
     usage!(
-        "is `{name}` a host or a service? `onemac {command} --host {name}` or `onemac {command} --service {name}`"
+        "specify whether `{name}` is a host or a service: `onemac {command} --host {name}` or `onemac {command} --service {name}`"
     )
 }
 
@@ -55,13 +55,15 @@ pub(super) fn wait_in_force(run_dir: &Path) -> Result<()> {
         let status = inspect::status(run_dir)?;
         match &status.staged {
             Some(staged) if staged.waits_for.is_empty() => {
-                progress.tell("this host is listening for the others".into());
+                progress.tell("waiting for this host to join the cluster".into());
             }
             Some(staged) => progress.tell(format!("waiting for {}", staged.waits_for.join(", "))),
-            None if !status.view.agreed => progress.tell("the hosts are agreeing on it".into()),
+            None if !status.view.agreed => {
+                progress.tell("waiting for the hosts to agree on the new configuration".into())
+            }
             None => {
                 drop(progress);
-                println!("the definition {} is in force", status.definition);
+                println!("configuration {} is active", status.definition);
                 return Ok(());
             }
         }
@@ -78,14 +80,14 @@ pub fn restart(run_dir: &Path) -> Result<()> {
     let mut progress = Progress::new();
     loop {
         sleep(Duration::from_millis(50));
-        progress.pass_time(format!("{} restarts ({} s)", before.host, began.elapsed().as_secs()));
+        progress.pass_time(format!("restarting {} ({} s)", before.host, began.elapsed().as_secs()));
         match inspect::status(run_dir) {
             Ok(after) if after.run != before.run => {
                 drop(progress);
                 match after.incarnation == before.incarnation {
-                    true => println!("{} has restarted, in the same incarnation", after.host),
+                    true => println!("{} has restarted without interrupting traffic", after.host),
                     false => println!(
-                        "{} has restarted and rejoins the cluster: its lease had expired",
+                        "{} has restarted, but its lease expired in the meantime, so it is rejoining the cluster",
                         after.host
                     ),
                 }
@@ -93,7 +95,7 @@ pub fn restart(run_dir: &Path) -> Result<()> {
             }
             Err(error) if Instant::now() >= until => return Err(error),
             Ok(_) if Instant::now() >= until => {
-                return Err(Failure::failed("the agent has not restarted; its log says why"));
+                return Err(Failure::failed("the agent did not restart; check its log for the reason"));
             }
             _ => {}
         }
@@ -125,12 +127,12 @@ fn wait_until_empty(run_dir: &Path, host: Option<String>, service: Option<&str>)
                 progress.tell(here(&status.moving));
                 continue;
             }
-            return Err(failed!("{name} is gone: nothing is left there to wait for"));
+            return Err(failed!("{name} is down, so there are no connections to wait for"));
         };
         if !(service.is_none() || row.drained.iter().any(|s| Some(s.as_str()) == service))
             || service.is_none() && row.drained.is_empty()
         {
-            return Err(failed!("{name} was resumed, so this command no longer waits"));
+            return Err(failed!("stopped waiting because {name} was resumed"));
         }
         let slices_of = row.slices.iter().filter(|(s, _)| service.is_none_or(|wanted| wanted == *s));
         let owned: u32 = slices_of.map(|(_, n)| n).sum();
@@ -143,14 +145,14 @@ fn wait_until_empty(run_dir: &Path, host: Option<String>, service: Option<&str>)
                 drop(progress);
                 println!(
                     "{name} has no connections{} left",
-                    service.map_or(String::new(), |of| format!(" of {of}"))
+                    service.map_or(String::new(), |of| format!(" to {of}"))
                 );
                 return Ok(());
             }
             0 if row.name == status.host && !found.is_empty() => here(&found),
-            0 if service.is_some() => format!("{} may have connections left", slices(moving)),
+            0 if service.is_some() => format!("waiting for connections to close on {}", slices(moving)),
             0 => left(row.connections, &slices(moving), Some(u64::from(row.oldest_s))),
-            n => format!("still to be handed over: {}", slices(n)),
+            n => format!("waiting to hand over {}", slices(n)),
         };
         progress.tell(text);
     }
@@ -160,7 +162,7 @@ fn wait_until_empty(run_dir: &Path, host: Option<String>, service: Option<&str>)
 fn here(moving: &[Moving]) -> String {
     let found: Vec<&Moving> = moving.iter().filter(|m| m.connections.is_some_and(|n| n > 0)).collect();
     if moving.iter().any(|m| m.connections.is_none()) {
-        return format!("scanning conntrack for connections of {}", slices(moving.len() as u32));
+        return format!("scanning conntrack for connections on {}", slices(moving.len() as u32));
     }
     if found.len() > SLICES_TOLD {
         let connections = found.iter().filter_map(|m| m.connections).sum();
@@ -169,7 +171,7 @@ fn here(moving: &[Moving]) -> String {
     }
     let line = |m: &&Moving| left(m.connections.unwrap_or(0), &format!("slice {}", m.slice), m.oldest_s);
     match found.is_empty() {
-        true => "no connections left, closing".into(),
+        true => "no connections left; finishing the handover".into(),
         false => found.iter().map(line).collect::<Vec<_>>().join("\n"),
     }
 }
@@ -209,7 +211,7 @@ mod tests {
         assert_eq!(here(&many), "18 connections left on 9 slices, oldest 8 s");
         assert_eq!(
             here(&[Moving { connections: None, ..moving(1, 0, None) }]),
-            "scanning conntrack for connections of 1 slice"
+            "scanning conntrack for connections on 1 slice"
         );
     }
 }

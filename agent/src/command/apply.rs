@@ -22,14 +22,15 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     let text = fs::read_to_string(file).map_err(Failure::failed)?;
     if text.len() > LARGEST {
         return Err(failed!(
-            "{} has more than {LARGEST} bytes: copy it to every host, then run `onemac reload` there",
+            "{} is too large to distribute (over {LARGEST} bytes); copy it to every host and run `onemac reload` on each",
             file.display()
         ));
     }
     let status: Status = ask(run_dir, "/status")?;
     if !status.protocol.waits_for.is_empty() {
         return Err(failed!(
-            "an earlier release runs on {}, which takes no definition from others: copy the file there and run `onemac reload` there",
+            "an older release that cannot receive a configuration is running on {}; copy the file to every host and run \
+             `onemac reload` on each",
             status.protocol.waits_for.join(", ")
         ));
     }
@@ -49,18 +50,26 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
         let Err(why) = tell(host, AdminCommand::Apply { definition: text.clone(), force }) else { continue };
         for taken in &hosts[..at] {
             if let Err(error) = tell(taken, AdminCommand::TakeBack { definition: text.clone() }) {
-                eprintln!("onemac: {taken} has the new file still: {error}");
+                eprintln!("onemac: cannot roll back {taken}, which still has the new config file: {error}");
             }
         }
         let serves = status.hosts.iter().any(|own| own.name == status.host && status.share(own) > 0.0);
-        let new = if serves { "" } else { ". If this host is new, apply the file on one that serves" };
-        return Err(failed!("{host} refuses it, so no host uses it: {why}{new}"));
+        let new = if serves {
+            ""
+        } else {
+            ". If this host is new to the cluster, run `onemac apply` on a host that is \
+             already serving"
+        };
+        return Err(failed!(
+            "{host} rejected the configuration, so it was not applied on any host: {why}{new}"
+        ));
     }
     let away = definition.hosts.iter().map(|host| host.name.as_str()).filter(|host| !hosts.contains(host));
     let away: Vec<&str> = away.collect();
     if !away.is_empty() {
         println!(
-            "{}: not there; a host that returns with the former file gets this one; a new host needs a copy",
+            "not applied on {} (not running); an existing host receives the new configuration when it returns, but a new \
+             host needs a copy of the file",
             away.join(", ")
         );
     }

@@ -46,11 +46,11 @@ fn drain_and_wait(server: String, of: OfService) -> Result<()> {
                 drop(progress);
                 println!("{server} has no connections left");
                 if !uncounted.is_empty() {
-                    println!("note: {} did not say what it has there", uncounted.join(", "));
+                    println!("note: connections through {} could not be counted", uncounted.join(", "));
                 }
                 return Ok(());
             }
-            Some(0) | None => progress.tell(format!("the connections of {server} are being counted")),
+            Some(0) | None => progress.tell(format!("counting the connections to {server}")),
             Some(left) => progress.tell(format!("{server} has {left} connections left")),
         }
     }
@@ -85,7 +85,7 @@ fn list(run_dir: &Path, service: Option<&str>, json: bool) -> Result<()> {
         return print_json(&backends);
     }
     match services.is_empty() {
-        true => println!("no real servers: the hosts of the cluster serve themselves"),
+        true => println!("no real servers are configured; the cluster hosts serve clients directly"),
         false => print!("{}", backend_table::table(&services)),
     }
     Ok(())

@@ -1,5 +1,6 @@
 //! The real servers of director mode, as a table for people.
 
+use crate::conditions::Unhealthy;
 use crate::messages::{self, Service};
 
 /// The real servers of these services, for people.
@@ -24,15 +25,19 @@ pub fn table(services: &[&Service]) -> String {
 /// Remarks below the table, on last resorts and on operators' changes.
 fn remarks(service: &Service) -> Vec<String> {
     let resort = service.last_resort.as_ref();
-    let resort = resort
-        .map(|who| format!("! too few real servers of {} are well: new clients go to {who}\n", service.name));
+    let resort = resort.map(|who| {
+        format!("! too few real servers of {} are healthy: new connections go to {who}\n", service.name)
+    });
     let by_command = service
         .deviations
         .iter()
-        .map(|deviation| format!("  {}: {deviation}; `onemac backend reset` ends that\n", service.name));
+        .map(|deviation| format!("  {}: {deviation}; undo with `onemac backend reset`\n", service.name));
     let uncounted = Some(service.uncounted.join(", ")).filter(|hosts| !hosts.is_empty());
     let uncounted = uncounted.map(|hosts| {
-        format!("  {}: without the part of {hosts}, where an earlier release runs or the agent has just started\n", service.name)
+        format!(
+            "  {}: the totals exclude {hosts} (older release, or the agent has just started)\n",
+            service.name
+        )
     });
     resort.into_iter().chain(uncounted).chain(by_command).collect()
 }
@@ -57,9 +62,9 @@ fn row(service: &str, backend: &messages::Backend) -> [String; COLUMNS] {
     };
     let all = &backend.cluster;
     let health = match (backend.healthy, backend.weight) {
-        (false, _) => "ill",
+        (false, _) => "unhealthy",
         (true, 0) => "drained",
-        (true, _) => "well",
+        (true, _) => "healthy",
     };
     [
         service.to_owned(),
@@ -73,7 +78,7 @@ fn row(service: &str, backend: &messages::Backend) -> [String; COLUMNS] {
         short(all.per_second.connections),
         short(all.per_second.bytes_in),
         short(all.per_second.bytes_out),
-        backend.why.clone().unwrap_or_default(),
+        backend.why.as_deref().map(|why| Unhealthy::decode(why).to_string()).unwrap_or_default(),
     ]
 }
 

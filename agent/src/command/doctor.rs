@@ -23,9 +23,9 @@ pub fn doctor(file: Option<&Path>, host: Option<&str>, run_dir: &Path, json: boo
     }
     let (bad, all) = (report.count_bad(), report.findings.len());
     match bad {
-        _ if examination.agent_missing => Err(Failure::NoAgent("no agent runs here".into())),
+        _ if examination.agent_missing => Err(Failure::NoAgent("no agent is running on this host".into())),
         0 => Ok(()),
-        bad => Err(failed!("{bad} of {all} findings are bad")),
+        bad => Err(failed!("{bad} of {all} checks failed")),
     }
 }
 
@@ -55,7 +55,8 @@ fn matrix(sees: &Map<String, Value>) -> String {
         _ => "never".into(),
     };
     let width = sees.keys().map(String::len).max().unwrap_or(0).max(13);
-    let mut text = "\nWho sees whom: age in ms of the last delivery probe, IPv4/IPv6\n".to_owned();
+    let mut text =
+        "\nAge of the last delivery probe in ms, IPv4/IPv6 (rows: receiver, columns: sender)\n".to_owned();
     text += &format!("{:width$}", "");
     sees.keys().for_each(|host| text += &format!("  {host:>width$}"));
     for (host, seen) in sees {

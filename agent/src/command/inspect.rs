@@ -29,7 +29,7 @@ pub fn known_service(status: &Status, name: Option<&str>) -> Result<()> {
     let known: Vec<&str> = status.services.iter().map(|s| s.name.as_str()).collect();
     match name.filter(|name| !known.contains(name)) {
         None => Ok(()),
-        Some(name) => Err(usage!("no service `{name}`; the services are {}", known.join(", "))),
+        Some(name) => Err(usage!("unknown service `{name}`; the services are {}", known.join(", "))),
     }
 }
 
@@ -92,20 +92,20 @@ fn print_owner(owner: &Owner, json: bool) -> Result<()> {
     if json {
         return print_json(owner);
     }
-    let place = format!("{} is in slice {} of {}", owner.client, owner.slice, owner.service);
+    let place = format!("{} is in slice {} of service {}", owner.client, owner.slice, owner.service);
     match (&owner.owner, &owner.claimed_by) {
-        (Some(name), _) => println!("{place}, which {name} owns"),
+        (Some(name), _) => println!("{place}, owned by {name}"),
         // This host has yet to join.
-        (None, Some(name)) => println!("{place}, which {name} accepts"),
-        (None, None) => println!("{place}, which nobody owns"),
+        (None, Some(name)) => println!("{place}, currently served by {name}"),
+        (None, None) => println!("{place}, which has no owner"),
     }
     for (host, why) in &owner.not_serving {
-        println!("{host} serves none of {}: {why}", owner.service);
+        println!("{host} is not serving {}: {why}", owner.service);
     }
     if let Some(by) =
         owner.claimed_by.as_ref().filter(|by| owner.owner.as_ref().is_some_and(|owner| owner != *by))
     {
-        println!("at this moment {by} still accepts it");
+        println!("the slice is being handed over and is still served by {by}");
     }
     Ok(())
 }

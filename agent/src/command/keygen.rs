@@ -23,7 +23,7 @@ pub fn create(file: Option<&Path>) -> Result<()> {
     });
     written.map_err(|e| match e.kind() {
         std::io::ErrorKind::AlreadyExists => failed!(
-            "{0} is there already and is not overwritten; to change the secret of a cluster: onemac keygen --add {0}",
+            "{0} already exists and was not overwritten; to rotate a cluster's secret, run `onemac keygen --add {0}`",
             file.display()
         ),
         _ => failed!("cannot write {}: {e}", file.display()),
@@ -36,16 +36,16 @@ pub fn add(file: &Path) -> Result<()> {
     let before = Secrets::load(file)?;
     let Some(after) = before.with(Secret::random()?) else {
         return Err(failed!(
-            "{shown} holds two secrets already: finish that change first, with `onemac keygen --drop {shown}` when \
-             `onemac status` says so on every host"
+            "{shown} already contains two secrets; finish that rotation first by running `onemac keygen --drop {shown}` \
+             once `onemac status` shows that all hosts use the new one"
         ));
     };
     after.replace(file)?;
     if let [new, old] = after.ids()[..] {
         println!(
-            "{shown} now holds the new secret {new} and the old one {old}.\n\
-             Next: copy it to every host (mode 0600), then `onemac reload` on every host. The order does not matter.\n\
-             When `onemac status` says that every living host speaks {new}: `onemac keygen --drop {shown}`."
+            "{shown} now contains the new secret {new} and the old secret {old}.\nNext, copy it to every host (mode 0600) \
+             and run `onemac reload` on each, in any order.\nWhen `onemac status` shows that all running hosts use \
+             {new}, run `onemac keygen --drop {shown}`."
         );
     }
     Ok(())
@@ -57,14 +57,14 @@ pub fn drop(file: &Path) -> Result<()> {
     let before = Secrets::load(file)?;
     let Some(after) = before.without_second() else {
         return Err(failed!(
-            "{shown} holds one secret: there is none to drop; a change begins with `onemac keygen --add {shown}`"
+            "{shown} contains only one secret, so there is nothing to drop; start a rotation with `onemac keygen --add {shown}`"
         ));
     };
     after.replace(file)?;
     if let [new, old] = before.ids()[..] {
         println!(
-            "{shown} now holds the secret {new} alone; the old one, {old}, is gone from it.\n\
-             Next: copy it to every host (mode 0600), then `onemac reload` on every host. The order does not matter."
+            "{shown} now contains only secret {new}; the old secret {old} was removed.\nNext, copy it to every host (mode \
+             0600) and run `onemac reload` on each, in any order."
         );
     }
     Ok(())

@@ -6,6 +6,7 @@ mod backend;
 mod backend_table;
 mod doctor;
 mod events;
+mod explain;
 mod import;
 mod inspect;
 mod keygen;
@@ -31,6 +32,7 @@ use crate::cli::{Command, complete};
 use crate::daemon::{self, Lock};
 use crate::failure::{Failure, Result};
 use crate::messages::AdminCommand;
+use crate::names::counted;
 use crate::output::print_json;
 use crate::runtime::runtime;
 use crate::secret::Secrets;
@@ -68,6 +70,7 @@ pub fn execute(command: Command) -> Result<()> {
         Command::Doctor { file, host, json, run_dir } => {
             doctor::doctor(file.as_deref(), host.as_deref(), &run_dir, json)
         }
+        Command::Explain { code } => explain::explain(code.as_deref()),
         Command::Slices { json, run_dir } => slices::slices(&run_dir, json),
         Command::Top { run_dir } => top::top(&run_dir),
         Command::Events { follow, json, run_dir } => events::events(&run_dir, follow, json),
@@ -108,17 +111,16 @@ pub fn execute(command: Command) -> Result<()> {
 fn check(file: &Path) -> Result<()> {
     let definition = setup::read_definition(file)?;
     let Definition { cluster, hosts, vips, slices, .. } = &definition;
-    let count = |n: usize, noun, more| format!("{n} {noun}{}", if n == 1 { "" } else { more });
-    let (hosts, vips) = (count(hosts.len(), "host", "s"), count(vips.len(), "shared address", "es"));
-    println!("{}: cluster {cluster}, {hosts}, {vips}, {slices} slices: good", file.display());
+    let (hosts, vips) = (counted(hosts.len() as u64, "host"), counted(vips.len() as u64, "VIP"));
+    println!("{} is valid: cluster {cluster}, {hosts}, {vips}, {slices} slices", file.display());
     for idle in definition.not_yet() {
-        eprintln!("note: `run` and `plan` refuse {idle}");
+        eprintln!("note: `run` and `plan` will reject {idle}");
     }
     if definition.hosts.len() > 1 {
         for service in definition.services.iter().filter(|service| loses_answers(service)) {
             eprintln!(
-                "note: service {}: with `method: nat` each answer must come back to the host that has forwarded the question; add \
-                 `gateway`, the address that the servers have as their gateway, or `snat: true`",
+                "note: service {}: with `method: nat`, each reply must return through the director that forwarded the \
+                 request; set `gateway` to the real servers' default gateway address, or set `snat: true`",
                 service.name
             );
         }
@@ -134,7 +136,7 @@ fn check(file: &Path) -> Result<()> {
     if !secret.exists() {
         let secret = secret.display();
         eprintln!(
-            "note: there is no secret {secret}: `onemac keygen {secret}` makes one, the same for every host"
+            "note: the secret file {secret} does not exist; create it with `onemac keygen {secret}` and copy it to every host"
         );
     } else if let Err(why) = Secrets::load(&secret) {
         eprintln!("note: {why}");
@@ -162,7 +164,7 @@ fn plan_of(file: &Path, host: Option<&str>, alive: Option<&[String]>) -> Result<
         Ok(secrets) => setup::wanted(&definition, host, &secrets),
         // A plan is for reading and must not need the secret; only the seed in it does.
         Err(why) => {
-            eprintln!("note: {why}; the plan shows a seed that is not the cluster's");
+            eprintln!("note: {why}; the plan shows a placeholder hash seed");
             let zeros = Secrets::parse(&"0".repeat(64)).map_err(Failure::failed)?;
             setup::wanted(&definition, host, &zeros)
         }
@@ -204,32 +206,33 @@ fn clean(run_dir: &Path) -> Result<()> {
     crate::director::saved::remove(run_dir);
     let mut removed = Vec::new();
     if cleaned.device {
-        removed.push(format!("the device {} with its addresses", crate::instance::names().shared));
+        removed.push(format!("interface {} and its addresses", crate::instance::names().shared));
     }
     if cleaned.rules {
-        removed.push(format!("the nftables table {}", crate::instance::names().table));
+        removed.push(format!("nftables table {}", crate::instance::names().table));
     }
     for path in &cleaned.settings {
         removed.push(format!("the change to {}", path.replace('/', ".")));
     }
     if cleaned.device && !cleaned.rules {
         eprintln!(
-            "note: somebody has flushed the rules, so the switch may have learned the cluster MAC at this machine's port; clear that \
-             entry, or clients may reach nobody for some minutes"
+            "note: the nftables rules had been flushed, so the switch may have learned the cluster MAC on this host's \
+             port; clear that entry on the switch, or the VIP may be unreachable for several minutes"
         );
     }
     if (cleaned.device || cleaned.rules) && cleaned.settings.is_empty() && !crate::instance::has_others() {
         eprintln!(
-            "note: {} knows of no changed settings; if the agent ran with another --run-dir, run `onemac clean` with that one too",
+            "note: {} has no record of changed sysctls; if the agent used a different --run-dir, run `onemac clean` with \
+             that directory too",
             run_dir.display()
         );
     }
     removed.extend(virtual_services);
     match removed.is_empty() {
         true if crate::instance::has_others() => {
-            println!("nothing of this agent is left here; --instance picks another of this host");
+            println!("nothing to clean up for this instance; use --instance to select another one");
         }
-        true => println!("nothing of onemac is left here"),
+        true => println!("nothing to clean up"),
         false => println!("removed {}", removed.join(", ")),
     }
     Ok(())

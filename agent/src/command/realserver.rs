@@ -19,8 +19,8 @@ pub fn execute(action: &Realserver) -> Result<()> {
             let other = example(&definition, service, &own).filter(|_| server.is_none());
             if let Some(other) = other {
                 eprintln!(
-                    "note: this machine is no real server of `{service}`; this is the plan for {other} (--server names \
-                     another)"
+                    "note: this machine is not a real server of `{service}`; showing the plan for {other} (use --server \
+                     to select another)"
                 );
             }
             print!("{}", plan(&definition, service, &own, server.or(other))?);
@@ -31,12 +31,12 @@ pub fn execute(action: &Realserver) -> Result<()> {
             let plan = plan(&definition, service, &own, None)?;
             println!("{}", plan.about);
             let name = full_name(&definition, service);
-            tell(runtime.block_on(apply(&plan, &name, run_dir))?, "all is as it should be");
+            tell(runtime.block_on(apply(&plan, &name, run_dir))?, "already configured; nothing was changed");
         }
         Realserver::Clean { of: ServiceOf { file, service, run_dir } } => {
             // Only the cluster's name matters, so a definition with which no agent runs will do.
             let name = full_name(&setup::read_definition(file)?, service);
-            tell(runtime.block_on(clean(&name, run_dir))?, "nothing of onemac is left here for this service");
+            tell(runtime.block_on(clean(&name, run_dir))?, "nothing to clean up for this service");
         }
     }
     Ok(())

@@ -9,7 +9,7 @@ use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
 use onemac_rules::MacAddr;
 
-use crate::daemon::event_log;
+use crate::conditions::{Unhealthy, event};
 use crate::failure::Result;
 use crate::record::{self, Entry, RunHeader};
 
@@ -28,7 +28,10 @@ pub fn replay(path: &Path, all: bool) -> Result<()> {
             }
             Entry::Told(now, input) => {
                 let Some((header, node)) = &mut run else {
-                    return Err(failed!("{} does not begin with the start of an agent", path.display()));
+                    return Err(failed!(
+                        "{} is incomplete: it does not begin with an agent start record",
+                        path.display()
+                    ));
                 };
                 let why = describe(&input);
                 node.handle(now, input);
@@ -67,7 +70,7 @@ fn print_start(start: &Start) {
 }
 
 fn print_decisions(node: &mut Node, at: Time) {
-    tell(node, at, at, "the agent starts", true);
+    tell(node, at, at, "agent started", true);
 }
 
 struct Decision {
@@ -82,7 +85,7 @@ fn decisions(node: &mut Node) -> Vec<Decision> {
 
 fn decision(action: Action) -> Decision {
     let (text, matters) = match action {
-        Action::Note(event) => (event_log::describe(&event).1, true),
+        Action::Note(event) => (event::describe(&event).1, true),
         Action::Apply(change) => {
             let count = |set: fn(&ServiceSlices) -> u32| change.slices.values().map(set).sum::<u32>();
             let lease = if change.lease_until.is_some() { "under the lease" } else { "without a lease" };
@@ -90,7 +93,7 @@ fn decision(action: Action) -> Decision {
                 format!("kernel, change {}: accept {} slices", change.id, count(|h| h.accepted.len()));
             for (what, slices) in [
                 ("shared", count(|h| h.shared.len())),
-                ("heir", count(|h| h.heir.len())),
+                ("inherited", count(|h| h.heir.len())),
                 ("taking over", count(|h| h.taking.len())),
                 ("relayed", count(|h| h.all_relaying().len())),
                 ("incoming", count(|h| h.incoming.len())),
@@ -105,81 +108,84 @@ fn decision(action: Action) -> Decision {
         Action::Renew { .. } => ("kernel: renew the lease".into(), false),
         Action::Publish { report, to } => {
             let to = match to {
-                Recipients::All => "everybody".into(),
+                Recipients::All => "all hosts".into(),
                 Recipients::One(host) => host,
             };
             (format!("send to {to}: {}", word(&report, report.stamp)), false)
         }
         Action::AskForConnections { host, slices, .. } => {
-            (format!("ask {host} for its connections of {} slices", total(&slices)), true)
+            (format!("request the connection list for {} slices from {host}", total(&slices)), true)
         }
-        Action::SaveCheckpoint(Some(_)) => ("write the checkpoint for a later agent".into(), false),
+        Action::SaveCheckpoint(Some(_)) => ("write the checkpoint".into(), false),
         Action::SaveCheckpoint(None) => ("remove the checkpoint".into(), false),
-        Action::DefinitionInForce(_) => ("use the new definition".into(), true),
-        Action::Stop => ("end".into(), true),
+        Action::DefinitionInForce(_) => ("activate the new configuration".into(), true),
+        Action::Stop => ("exit".into(), true),
     };
     Decision { text, matters }
 }
 
 fn describe(input: &Input) -> String {
     match input {
-        Input::Tick => "time passes".into(),
+        Input::Tick => "timer".into(),
         Input::Heard(reports) => {
-            let says =
-                |heard: &Heard| format!("{} says: {}", heard.report.host, word(&heard.report, heard.stamp));
+            let says = |heard: &Heard| {
+                format!("report from {}: {}", heard.report.host, word(&heard.report, heard.stamp))
+            };
             reports.iter().map(says).collect::<Vec<_>>().join("; ")
         }
-        Input::Sent { .. } => "a heartbeat has left".into(),
-        Input::Committed { change, ok: true } => format!("the kernel has made change {change}"),
-        Input::Committed { change, ok: false } => format!("the kernel has refused change {change}"),
+        Input::Sent { .. } => "heartbeat sent".into(),
+        Input::Committed { change, ok: true } => format!("the kernel applied change {change}"),
+        Input::Committed { change, ok: false } => format!("the kernel rejected change {change}"),
         Input::Unauthenticated { host } => {
-            format!("a datagram from the address of {host} fails authentication")
+            format!("a datagram from the address of {host} failed authentication")
         }
-        Input::ServesApart { host } => format!("{host} serves by another secret"),
+        Input::ServesApart { host } => format!("{host} is serving with a different secret"),
         Input::OtherVersion { host, part, newer, .. } => {
             let which = if *newer { "a newer" } else { "an older" };
             let what = match part {
-                Part::None => "takes no part",
+                Part::None => "is not serving",
                 Part::Candidate => "is about to serve",
-                Part::Serves => "serves",
+                Part::Serves => "is serving",
             };
-            format!("{host} uses {which} version of the protocol and {what}")
+            format!("{host} uses {which} protocol version and {what}")
         }
-        Input::Leave => "the operator wants this host to leave".into(),
-        Input::Drain { service } => format!("the operator drains {}", which(service)),
-        Input::Resume { service } => format!("the operator resumes {}", which(service)),
-        Input::Health { service, ill: None } => format!("{service} is well here"),
-        Input::Health { service, ill: Some(why) } => format!("{service} is ill here: {why}"),
-        Input::Sight(sight) if sight.unseen.is_empty() => "delivery probes of all hosts arrive".into(),
+        Input::Leave => "shutdown requested".into(),
+        Input::Drain { service } => format!("operator command: drain {}", which(service)),
+        Input::Resume { service } => format!("operator command: resume {}", which(service)),
+        Input::Health { service, ill: None } => format!("service {service} is healthy on this host"),
+        Input::Health { service, ill: Some(why) } => {
+            format!("service {service} is unhealthy on this host: {}", Unhealthy::decode(why))
+        }
+        Input::Sight(sight) if sight.unseen.is_empty() => "receiving delivery probes from all hosts".into(),
         Input::Sight(sight) => {
             let hosts: Vec<&str> = sight.unseen.keys().map(String::as_str).collect();
-            format!("no delivery probes of {} arrive ({:?})", hosts.join(", "), sight.arrival)
+            format!("not receiving delivery probes from {} ({:?})", hosts.join(", "), sight.arrival)
         }
-        Input::Weight(weight) => format!("the operator gives this host the weight {weight}"),
-        Input::Stage(_) => "the operator has a new definition".into(),
+        Input::Weight(weight) => format!("operator command: set the weight to {weight}"),
+        Input::Stage(_) => "new configuration loaded".into(),
         Input::Scanned(scan) => {
-            format!("{} connections of slices that have moved on are left", scan.left.connections)
+            format!("{} connections remain on slices that were handed over", scan.left.connections)
         }
         Input::Listed { host, slices, .. } => {
-            format!("{host} has listed its connections of {} slices", total(slices))
+            format!("{host} sent its connection list for {} slices", total(slices))
         }
-        Input::Link { up: true } => "the service device has a carrier, and the packet path stands".into(),
-        Input::Link { up: false } => "no carrier on the service device, or the packet path is broken".into(),
-        Input::Mac(mac) => format!("the service device has the address {}", MacAddr(*mac)),
-        Input::Frame => "the service device has received frames".into(),
-        Input::Reached(None) => "there is no machine outside the cluster that could be asked".into(),
-        Input::Reached(Some(true)) => "machines outside the cluster answer this host".into(),
-        Input::Reached(Some(false)) => "machines outside the cluster do not answer this host".into(),
-        Input::Renewed { .. } => "the kernel has taken the renewal of its lease".into(),
-        Input::Findings(_) => "this host has asked on the service wire, as clients do".into(),
-        Input::Answered { by: None } => "nobody answers for the shared addresses".into(),
-        Input::Answered { by: Some(mac) } => format!("{} answers for a shared address", MacAddr(*mac)),
-        Input::More { host, more } => format!("{host} speaks protocol {}", more.speaks),
+        Input::Link { up: true } => "the VIP interface has carrier and the rules are in place".into(),
+        Input::Link { up: false } => "the VIP interface has no carrier, or the rules are not in place".into(),
+        Input::Mac(mac) => format!("the VIP interface has MAC address {}", MacAddr(*mac)),
+        Input::Frame => "the VIP interface received frames".into(),
+        Input::Reached(None) => "no router or neighbour is available to probe".into(),
+        Input::Reached(Some(true)) => "the router or a neighbour responds to probes".into(),
+        Input::Reached(Some(false)) => "neither the router nor any neighbour responds to probes".into(),
+        Input::Renewed { .. } => "the kernel applied the lease renewal".into(),
+        Input::Findings(_) => "new results from the ARP and NDP probes".into(),
+        Input::Answered { by: None } => "no machine answers ARP or NDP for the VIPs".into(),
+        Input::Answered { by: Some(mac) } => format!("{} answers ARP or NDP for a VIP", MacAddr(*mac)),
+        Input::More { host, more } => format!("{host} supports protocol {}", more.speaks),
     }
 }
 
 fn which(service: &Option<String>) -> &str {
-    service.as_deref().unwrap_or("everything")
+    service.as_deref().unwrap_or("all services")
 }
 
 fn total(slices: &Claims) -> u32 {
@@ -190,5 +196,5 @@ fn total(slices: &Claims) -> u32 {
 fn word(report: &Report, stamp: Stamp) -> String {
     let view = report.view.map_or_else(|| "no view".into(), |id| format!("view {id}"));
     let slices = total(&report.claims);
-    format!("{:?}, {view}, {slices} slices (number {})", report.state, stamp.seq).to_lowercase()
+    format!("{:?}, {view}, {slices} slices (sequence {})", report.state, stamp.seq).to_lowercase()
 }

@@ -34,7 +34,9 @@ pub fn run(config: &Path, host: Option<&str>, record: Option<&Path>, run_dir: &P
     let _last_lines = LastLines(log.clone());
     start_log(&log, journal);
     if let Err(error) = raised {
-        tracing::info!("no real-time priority ({error}): on a busy machine the lease may expire");
+        tracing::info!(
+            "cannot get real-time priority ({error}); under heavy CPU load the agent may lose its lease"
+        );
     }
     runtime()?.block_on(daemon::run(config, host, record, run_dir, log))
 }

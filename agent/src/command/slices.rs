@@ -47,7 +47,7 @@ fn text(service: &str, slices: &[Slice]) -> String {
     }
     let moving: Vec<&Slice> = slices.iter().filter(|slice| moves(slice)).collect();
     let nobody = slices.iter().filter(|slice| slice.owner.is_none()).count();
-    for (sign, count, what) in [(MOVING, moving.len(), "on the move"), (NOBODY, nobody, "nobody's")] {
+    for (sign, count, what) in [(MOVING, moving.len(), "moving"), (NOBODY, nobody, "no owner")] {
         if count > 0 {
             text += &format!("  {sign}  {what:width$}  {count:>5}\n");
         }
@@ -67,11 +67,11 @@ fn text(service: &str, slices: &[Slice]) -> String {
     }
     for slice in moving {
         let by = match slice.claimed_by.as_slice() {
-            [] => "nobody".into(),
+            [] => "no host".into(),
             hosts => hosts.join(", "),
         };
         let owner = slice.owner.as_deref().unwrap_or_default();
-        text += &format!("slice {} goes to {owner}; {by} accepts it now\n", slice.slice);
+        text += &format!("slice {} is moving to {owner}; currently served by {by}\n", slice.slice);
     }
     text
 }
@@ -126,9 +126,9 @@ mod tests {
         assert_eq!(
             text("dns", &slices),
             format!(
-                "service dns, 66 slices\n\n  a  ns1     62   93.9 %\n  b  ns2      3    4.5 %\n  *  on the move      2\n  \
-                 .  nobody's      1\n\n     0  ab**{row}\n    64  a.\n\nns1  0 4-64\nns2  1-3\n\
-                 slice 2 goes to ns2; ns1 accepts it now\nslice 3 goes to ns2; nobody accepts it now\n"
+                "service dns, 66 slices\n\n  a  ns1     62   93.9 %\n  b  ns2      3    4.5 %\n  *  moving      2\n  \
+                 .  no owner      1\n\n     0  ab**{row}\n    64  a.\n\nns1  0 4-64\nns2  1-3\n\
+                 slice 2 is moving to ns2; currently served by ns1\nslice 3 is moving to ns2; currently served by no host\n"
             )
         );
     }

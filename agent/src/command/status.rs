@@ -1,5 +1,5 @@
-//! `onemac status`: the cluster on one screen. First the hosts, then what is wrong, the worst first, each with its remedy; then the
-//! rest, as far as there is room. In a file or a pipe it is whole.
+//! `onemac status`: the hosts, then the warnings with their advice (most urgent first), then the details. On a terminal, the
+//! output is cut to one screen.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
@@ -9,11 +9,12 @@ use ratatui::termion;
 
 use super::inspect::{sorted_status, whole_status};
 use super::{admin, backend_table};
+use crate::conditions::{Unhealthy, codes, host_state};
 use crate::failure::Result;
-use crate::messages::{Host, RETURNS, Status, Warning, slices};
+use crate::messages::{Host, Status, Warning, slices};
 use crate::names::{NAMES, folded, some};
 use crate::output::print_json;
-use crate::troubles::troubles;
+use crate::troubles::{Trouble, troubles, with_code};
 use crate::{doctor, setup};
 
 /// Width of a host's row in a file or a pipe.
@@ -25,7 +26,8 @@ pub fn status(run_dir: &Path, json: bool) -> Result<()> {
         return print_json(&whole_status(run_dir)?);
     }
     let mut status = sorted_status(run_dir)?;
-    status.notes.extend(of_servers(&status));
+    let notes = of_servers(&status).into_iter();
+    status.notes.extend(notes.map(|note| note.code(&codes::service::SERVER_SETUP)));
     let screen = io::stdout().is_terminal().then(termion::terminal_size).and_then(io::Result::ok);
     print!(
         "{}",
@@ -50,16 +52,18 @@ fn of_servers(status: &Status) -> Vec<Warning> {
 
 fn text(s: &Status, screen: Option<Screen>) -> String {
     let mut parts = vec![heading(s), table(s, screen)];
-    let troubles = troubles(s).into_iter().flat_map(|trouble| {
-        let what = trouble.what.into_iter().map(|what| format!("! {what}"));
-        what.chain([format!("  -> {}", trouble.remedy)])
-    });
-    parts.push(troubles.collect());
+    let troubles = troubles(s);
+    let lines = |trouble: &Trouble| -> Vec<String> {
+        trouble.lines().map(|what| format!("! {what}")).chain([format!("  -> {}", trouble.remedy)]).collect()
+    };
+    let code = troubles.first().map(|trouble| &trouble.code).filter(|code| !code.is_empty());
+    let hint = code.map(|code| format!("For details, run: onemac explain {code}"));
+    parts.push(troubles.iter().flat_map(lines).chain(hint).collect());
     parts.push(details(s));
     parts.push(servers(s));
-    parts.extend(
-        s.notes.iter().map(|note| vec![format!("note: {}", note.what), format!("  -> {}", note.advice)]),
-    );
+    parts.extend(s.notes.iter().map(|note| {
+        vec![format!("note: {}", with_code(&note.what, &note.code)), format!("  -> {}", note.advice)]
+    }));
     parts.push(figures(s));
     parts.retain(|lines| !lines.is_empty());
     let lines = parts.join(&String::new());
@@ -91,21 +95,25 @@ fn beginning(lines: Vec<String>, Screen { width, height }: Screen) -> Vec<String
         used <= room
     };
     let shown = lines.iter().take_while(fits).count();
-    let more = format!("... {} more lines: onemac status | less", lines.len() - shown);
+    let more = format!("... {} more lines; see `onemac status | less`", lines.len() - shown);
     lines.into_iter().take(shown).chain([more]).collect()
 }
 
 fn heading(s: &Status) -> Vec<String> {
-    let view = match (&s.view.id, s.view.agreed) {
-        (None, _) => "no view yet".into(),
-        (Some(id), true) => format!("view {id}, agreed"),
-        (Some(id), false) => format!("view {id}, NOT agreed"),
-    };
     let vips: Vec<String> = s.vips.iter().map(ToString::to_string).collect();
     vec![
-        format!("cluster {}  {}  at {}", s.cluster, some(&vips), s.mac),
-        format!("host    {}  {}  {view}  lease {} ms", s.host, s.state, s.lease_ms),
+        format!("cluster {}  VIP {}  MAC {}", s.cluster, some(&vips), s.mac),
+        format!("host    {}  {}  {}  lease {} ms", s.host, s.state, membership(s), s.lease_ms),
     ]
+}
+
+/// Says whether the hosts agree on the membership.
+pub fn membership(s: &Status) -> String {
+    match (&s.view.id, s.view.agreed) {
+        (None, _) => "no membership yet".into(),
+        (Some(id), true) => format!("membership agreed (view {id})"),
+        (Some(id), false) => format!("membership NOT agreed (view {id})"),
+    }
 }
 
 /// The hosts. Where they would fill a screen, this one and those that do not serve come first, and the others are counted.
@@ -115,14 +123,14 @@ fn table(s: &Status, screen: Option<Screen>) -> Vec<String> {
         let mark = if host.name == s.host { '*' } else { ' ' };
         // It reports that it hears nobody, and serves nobody.
         let is_heard = host.heard_ms.is_some_and(|ms| ms < s.expiry_ms);
-        let state = if host.state == "gone" && is_heard { "cut off" } else { &host.state };
+        let state = if host.state == "gone" && is_heard { "isolated" } else { host_state(&host.state) };
         let (weight, heard) = (host.weight, heard(host, &s.host));
         let start = format!("{mark} {:width$}  {state:8}  {weight:>6}  {heard:>9}  ", host.name);
         let room = screen.map_or(WIDTH, |screen| screen.width).saturating_sub(start.len());
         start + &shares(host, s.slices, room)
     };
     let heads =
-        format!("  {:width$}  {:8}  {:>6}  {:>9}  {:>13}", "HOST", "STATE", "WEIGHT", "HEARD", "SLICES");
+        format!("  {:width$}  {:8}  {:>6}  {:>9}  {:>13}", "HOST", "STATE", "WEIGHT", "LAST SEEN", "SLICES");
     let mut hosts: Vec<&Host> = s.hosts.iter().collect();
     let room = screen.map_or(usize::MAX, |screen| (screen.height / 2).max(3));
     let mut others = None;
@@ -181,16 +189,16 @@ pub fn details(s: &Status) -> Vec<String> {
     // A host that joins takes nothing yet.
     let moves = s.services.iter().filter(|service| service.unsettled > 0 && s.state != "joining");
     let moves = moves.map(|service| {
-        format!("{} slices of {} are moving to or from {}", service.unsettled, service.name, s.host)
+        format!("service {}: handing over {} to or from {}", service.name, slices(service.unsettled), s.host)
     });
     let of_host = |host: &Host| {
         let drained = match host.drained.len() {
             0 => None,
-            all if all == s.services.len() => Some(format!("{} is drained of everything", host.name)),
-            _ => Some(format!("{} is drained of {}", host.name, some(&host.drained))),
+            all if all == s.services.len() => Some(format!("{} is drained (all services)", host.name)),
+            _ => Some(format!("{} is drained ({})", host.name, some(&host.drained))),
         };
         let left = (host.connections > 0).then(|| {
-            let of = format!("{} that have moved on", slices(host.moving));
+            let of = format!("{} that it has handed over", slices(host.moving));
             format!("{}: {}", host.name, admin::left(host.connections, &of, Some(host.oldest_s.into())))
         });
         drained.into_iter().chain(left)
@@ -223,9 +231,9 @@ fn not_serving(s: &Status) -> Vec<String> {
             }
         }
         if let Some(seconds) = service.held_out_s.filter(|_| service.owned == 0) {
-            let why = match service.why.as_deref() == Some(RETURNS) {
-                true => format!("`preempt_delay` ends in {seconds} s"),
-                false => format!("it flaps, so it is held out for {seconds} s more"),
+            let why = match service.why.as_deref().map(Unhealthy::decode) == Some(Unhealthy::PreemptDelay) {
+                true => format!("`preempt_delay` expires in {seconds} s"),
+                false => format!("the health check is flapping; held down for another {seconds} s"),
             };
             tell(&service.name, &s.host, &why);
         }
@@ -251,22 +259,24 @@ fn servers(s: &Status) -> Vec<String> {
 }
 
 fn figures(s: &Status) -> Vec<String> {
-    let dropped = s.xdp_dropped.map(|n| format!("XDP {}: {n} packets of other hosts' slices dropped", s.xdp));
+    let dropped =
+        s.xdp_dropped.map(|n| format!("XDP {}: dropped {n} packets that belong to other hosts", s.xdp));
     let table = s.conntrack.filter(|table| table.count > 0);
-    let tracked = table
-        .map(|table| format!("conntrack has {} of {} entries, for the whole host", table.count, table.max));
+    let tracked =
+        table.map(|table| format!("conntrack: {} of {} entries in use on this host", table.count, table.max));
     dropped.into_iter().chain(tracked).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::messages::{About, Problem, Service, Standing, example};
+    use crate::conditions::{Condition, Failover};
+    use crate::messages::{Problem, Service, Standing, example};
 
     const SMALL: Screen = Screen { width: 80, height: 24 };
 
     /// Two hosts with 64 services, all ill for reasons that differ in the port, as the agent tells it.
-    fn ill() -> Status {
+    fn all_unhealthy() -> Status {
         let mut status = example();
         let service = status.services.remove(0);
         for number in 0..64 {
@@ -275,28 +285,29 @@ mod tests {
             for host in &mut status.hosts {
                 host.slices.insert(name.clone(), 341 + number % 5);
                 let why = format!("192.0.2.53:{}/tcp: connection refused (1 more failed)", 8000 + number);
-                let told = Some(format!("ill: {why}; it serves because no host is well"));
-                let standing = Standing { eligible: true, healthy: false, why: told, moving: None };
+                let standing =
+                    Standing { eligible: true, healthy: false, why: Some(why.clone()), moving: None };
                 host.services.insert(name.clone(), standing);
-                let problem = Problem::new(format!("{name} on {}: ill: {why}", host.name), "repair one");
-                let about = About::service(&name, "ill").on(&host.name).because(Some(why));
-                status.warnings.push(problem.urgent_if(true).about(about).into());
+                let (service, host, failover) = (name.clone(), host.name.clone(), Failover::NoHealthyHost);
+                let condition = Condition::ServiceUnhealthy { service, host, reason: why, failover };
+                status.warnings.push(Problem::from(condition).into());
             }
         }
         status
     }
 
     #[test]
-    fn many_ill_services_are_one_sentence_and_one_remedy() {
-        let mut status = ill();
+    fn many_unhealthy_services_are_summarised() {
+        let mut status = all_unhealthy();
         status.hosts[1].drained = status.services.iter().map(|service| service.name.clone()).collect();
         let text = text(&status, Some(SMALL));
         assert!(text.lines().count() < 20, "{text}");
         for line in [
-            "! service-00, service-01, service-02 and 61 others are ill on a, b: connection",
-            "     refused",
-            "  -> repair one",
-            "b is drained of everything",
+            "! services service-00, service-01, service-02 and 61 others are unhealthy on a,",
+            "     b: connection refused [service-unhealthy]",
+            "  -> no host is healthy, so clients still go to the unhealthy hosts; fix the",
+            "For details, run: onemac explain service-unhealthy",
+            "b is drained (all services)",
         ] {
             assert!(text.lines().any(|it| it == line), "{line} is missing in\n{text}");
         }
@@ -316,7 +327,7 @@ mod tests {
 
     #[test]
     fn hosts_and_the_worst_fault_are_always_on_the_screen() {
-        let mut status = ill();
+        let mut status = all_unhealthy();
         let host = status.hosts[0].clone();
         status.hosts = (0..60).map(|n| Host { name: format!("h{n}"), ..host.clone() }).collect();
         status.hosts[50].state = "gone".into();
@@ -326,9 +337,13 @@ mod tests {
         let text = text(&status, Some(SMALL));
         let rows: usize = text.lines().map(|line| line.len().div_ceil(80).max(1)).sum();
         assert!(rows < 24, "{rows} rows:\n{text}");
-        for words in
-            ["  h50   gone", "  and 49 others, all serving", "service-00, ", "-> repair one", "more lines: "]
-        {
+        for words in [
+            "  h50   down",
+            "  and 49 others, all serving",
+            "service-00, ",
+            "-> no host is healthy",
+            "more lines; ",
+        ] {
             assert!(text.contains(words), "{words} is missing in\n{text}");
         }
         let whole = super::text(&status, None);

@@ -33,10 +33,11 @@ fn verdict(status: &Status, service: Option<&str>) -> std::result::Result<String
         s if s.state != "serving" && s.state != "draining" => {
             Err(format!("{host} does not serve {what}: it is {}", s.state))
         }
-        s if s.lease_ms == 0 => Err(format!("{host} does not serve {what}: its kernel's lease has expired")),
-        s if s.view.disagreed_ms > EXPIRIES * s.expiry_ms => {
-            Err(format!("{host} has not agreed with the other hosts for {} ms", s.view.disagreed_ms))
-        }
+        s if s.lease_ms == 0 => Err(format!("{host} does not serve {what}: its lease has expired")),
+        s if s.view.disagreed_ms > EXPIRIES * s.expiry_ms => Err(format!(
+            "{host} has not agreed with the other hosts on the membership for {} ms",
+            s.view.disagreed_ms
+        )),
         s if served.is_empty() => {
             let me = s.hosts.iter().find(|h| h.name == *host);
             let why = asked().find_map(|s| me?.services.get(&s.name)?.why.clone());
@@ -46,12 +47,12 @@ fn verdict(status: &Status, service: Option<&str>) -> std::result::Result<String
         _ if let Some((service, who)) = served.iter().find_map(|s| Some((s, s.last_resort.as_ref()?))) => {
             let name = &service.name;
             Err(format!(
-                "{host} serves {name}, but too few of its real servers are well: new clients go to {who}"
+                "{host} serves {name}, but too few of its real servers are healthy: new connections go to {who}"
             ))
         }
         s => {
             let share = |service: &&Service| format!("{} {} of {}", service.name, service.owned, s.slices);
-            Ok(format!("{host} serves {}", some(&served.iter().map(share).collect::<Vec<_>>())))
+            Ok(format!("{host} serves {} slices", some(&served.iter().map(share).collect::<Vec<_>>())))
         }
     }
 }
@@ -66,7 +67,7 @@ mod tests {
             "lease_ms": 500, "expiry_ms": 870, "problems": [], "incarnation": 1, "run": 1, "definition": "d",
             "staged": null, "moving": [], "slices": 1024, "mac": "", "vips": [],
             "hosts": [{"name": "a", "state": "serving", "alive": true, "weight": 1, "heard_ms": 0, "slices": {},
-                "services": {"dns": {"eligible": true, "healthy": false, "why": "ill: it answers SERVFAIL"}}}],
+                "services": {"dns": {"eligible": true, "healthy": false, "why": "unhealthy: SERVFAIL"}}}],
             "services": [
                 {"name": "dns", "owned": 0, "moving": 0, "healthy": false},
                 {"name": "web", "owned": 512, "moving": 0, "healthy": true}],
@@ -79,11 +80,11 @@ mod tests {
 
     #[test]
     fn a_host_serves_what_it_owns_while_the_hosts_agree() {
-        assert_eq!(verdict(&status(""), None), Ok("a serves web 512 of 1024".into()));
-        assert_eq!(verdict(&status(""), Some("web")), Ok("a serves web 512 of 1024".into()));
+        assert_eq!(verdict(&status(""), None), Ok("a serves web 512 of 1024 slices".into()));
+        assert_eq!(verdict(&status(""), Some("web")), Ok("a serves web 512 of 1024 slices".into()));
         assert_eq!(
             verdict(&status(""), Some("dns")),
-            Err("a does not serve dns: ill: it answers SERVFAIL".into())
+            Err("a does not serve dns: unhealthy: SERVFAIL".into())
         );
         // A death in the cluster is noticed by a disagreement that is soon over.
         assert!(verdict(&status("/view/agreed=false /view/disagreed_ms=1740"), None).is_ok());

@@ -60,12 +60,14 @@ async fn understand<T: DeserializeOwned>(
     let asked = tokio::time::timeout(PATIENCE, answer).await;
     let body = asked.map_err(|_| {
         failed!(
-            "the agent in {} does not answer: it is stopped or hung (its kernel stops accepting when the lease expires)",
+            "the agent in {} is not responding: it is suspended or hung (this host stops accepting VIP traffic when its \
+             lease expires)",
             run_dir.display()
         )
     })??;
-    serde_json::from_slice(&body)
-        .map_err(|e| failed!("cannot read the agent's answer: {e}; is this program of another version?"))
+    serde_json::from_slice(&body).map_err(|e| {
+        failed!("cannot parse the agent's response: {e}; the agent and this binary may be different versions")
+    })
 }
 
 async fn send(run_dir: &Path, request: Builder, body: Bytes) -> Result<Bytes> {
@@ -73,11 +75,11 @@ async fn send(run_dir: &Path, request: Builder, body: Bytes) -> Result<Bytes> {
     let path = socket_path(run_dir);
     let stream = UnixStream::connect(&path).await.map_err(|e| match e.kind() {
         std::io::ErrorKind::PermissionDenied => failed!(
-            "no permission to ask the agent at {}: {e}; run this as root",
+            "permission denied for the control socket {}: {e}; run this command as root",
             path.display()
         ),
         _ => Failure::NoAgent(format!(
-            "no agent answers at {} ({e}); is it running? (systemctl status {}; --instance or --run-dir picks another)",
+            "no agent is listening on {} ({e}); check `systemctl status {}`, or select another agent with --instance or --run-dir",
             path.display(),
             crate::instance::names().unit
         )),

@@ -86,7 +86,7 @@ pub fn open(path: &Path, events: Events) -> Result<mpsc::Receiver<Question>> {
         loop {
             tokio::select! {
                 Err(error) = async { axum::serve(listener, router.clone()).await } => {
-                    return tracing::error!("the control socket has ended: {error}");
+                    return tracing::error!("the control socket server stopped: {error}");
                 }
                 () = removed(&path) => {}
             }
@@ -98,7 +98,7 @@ pub fn open(path: &Path, events: Events) -> Result<mpsc::Receiver<Question>> {
                 }
                 sleep(LOOK).await;
             };
-            tracing::warn!("somebody has removed {}: the agent has made it again", path.display());
+            tracing::warn!("{} was deleted; the agent has recreated it", path.display());
         }
     });
     Ok(inbox)
@@ -151,9 +151,7 @@ async fn list_events(events: Events, Query(query): Query<EventsQuery>) -> Respon
 async fn refuse_late(request: Request, next: Next) -> Response {
     let gives_up = request.headers().get(GIVES_UP).and_then(|at| at.to_str().ok()?.parse().ok().map(Time));
     if gives_up.is_some_and(|at| clock::now() >= at) {
-        tracing::info!(
-            "an operator's command came too late and was not carried out: whoever gave it has stopped waiting"
-        );
+        tracing::info!("ignored an operator command because the client had already timed out");
         return ending();
     }
     next.run(request).await
@@ -180,5 +178,5 @@ async fn put<T>(to: Queue, question: impl FnOnce(oneshot::Sender<T>) -> Question
 }
 
 fn ending() -> Response {
-    (StatusCode::SERVICE_UNAVAILABLE, "the agent is ending").into_response()
+    (StatusCode::SERVICE_UNAVAILABLE, "the agent is shutting down").into_response()
 }

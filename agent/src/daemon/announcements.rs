@@ -36,7 +36,8 @@ impl Announcements {
         kernel.links.runtime.clone().spawn(async move {
             if let Err(error) = kernel.announce().await {
                 tracing::warn!(
-                    "cannot announce the shared addresses, so clients may look for them elsewhere: {error}"
+                    "cannot send gratuitous ARP or neighbour advertisements for the VIPs, so clients may keep using a \
+                     stale MAC address: {error}"
                 );
             }
         });

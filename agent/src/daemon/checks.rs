@@ -34,10 +34,7 @@ impl Checks {
     /// Waits for the next result; for ever without checks.
     pub async fn outcome(&mut self) -> Result<Outcome> {
         let Some((_, outcomes)) = &mut self.0 else { return std::future::pending().await };
-        outcomes
-            .recv()
-            .await
-            .ok_or_else(|| Failure::failed("the thread of the health checks has ended unexpectedly"))
+        outcomes.recv().await.ok_or_else(|| Failure::failed("the health check thread exited unexpectedly"))
     }
 
     /// Returns the number of results lost because the agent was busy.

@@ -76,8 +76,9 @@ impl Connections {
                 static WARNED: Once = Once::new();
                 WARNED.call_once(|| {
                     tracing::warn!(
-                        "other hosts have more than {ELSEWHERE_MAX} connections of slices that this host has taken over from a dead \
-                         one: it cannot reset every connection that died there, so some clients wait for a timeout"
+                        "the slices taken over from a failed host have more than {ELSEWHERE_MAX} connections on other \
+                         hosts, so this host cannot reset all of the lost connections; some clients will wait for a \
+                         timeout"
                     );
                 });
                 None

@@ -113,8 +113,8 @@ impl ConntrackScanner {
         self.due = Some(self.rested.max(clock::now() + pause));
         if found.is_none() && !self.failed {
             tracing::warn!(
-                "cannot list this host's connections (is nf_conntrack_netlink there?): slices that have moved \
-                 stay open to them until the drain timeout"
+                "cannot list this host's connections (is the nf_conntrack_netlink module available?); handovers will wait \
+                 for the full drain timeout"
             );
         }
         self.failed = found.is_none();

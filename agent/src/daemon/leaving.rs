@@ -7,6 +7,7 @@ use onemac_core::report::HostState;
 use onemac_core::view::Cluster;
 use onemac_decisions::definitions::Definitions;
 
+use crate::conditions::codes;
 use crate::messages::Problem;
 
 /// Warns if no host would serve after this one has left, with advice. None if another host would serve, or none does now.
@@ -30,8 +31,7 @@ fn cost(partition: Partition, cluster: &Cluster, me: &str, stay: &BTreeSet<Strin
     let names = |hosts: &[&str]| hosts.join(", ");
     let alive: Vec<&str> = stay.iter().map(String::as_str).collect();
     let what = format!(
-        "if {me} leaves, nobody serves: with `partition: majority`, the remaining {} of {} hosts ({}) cannot serve \
-         alone",
+        "stopping {me} would cause an outage: with `partition: majority`, the remaining {} of {} hosts ({}) would have no quorum",
         alive.len(),
         cluster.hosts.len(),
         names(&alive)
@@ -41,15 +41,16 @@ fn cost(partition: Partition, cluster: &Cluster, me: &str, stay: &BTreeSet<Strin
     let enough = |h: &&str| partition.suffices(cluster, |other| stay.contains(other) || other.as_str() == *h);
     let each: Vec<&str> = gone.iter().copied().filter(enough).collect();
     let first = if !each.is_empty() {
-        format!("start one of these first: {}", names(&each))
+        format!("start one of these hosts first: {}", names(&each))
     } else if !gone.is_empty() {
-        format!("start more of these first: {}", names(&gone))
+        format!("start more of these hosts first: {}", names(&gone))
     } else {
         // A cluster of two hosts, of which one leaves.
         "add a host".into()
     };
-    let advice = format!("{first}; or remove {me} from the definition and run `onemac reload` on every host");
-    Some(Problem::new(what, advice))
+    let advice =
+        format!("{first}, or remove {me} from the configuration and run `onemac reload` on every host");
+    Some(Problem::new(what, advice).code(&codes::cluster::LEAVING_LOSES_QUORUM))
 }
 
 #[cfg(test)]
@@ -74,16 +75,17 @@ mod tests {
     fn a_leave_costs_something_where_those_who_stay_cannot_serve_alone() {
         assert_eq!(said(&["a", "b"], "b", &["a"]), "", "the first host counts for half");
         assert!(said(&["a", "b"], "a", &["b"]).ends_with(
-            "1 of 2 hosts (b) cannot serve alone; add a host; or remove a from the definition and run `onemac reload` \
+            "1 of 2 hosts (b) would have no quorum; add a host, or remove a from the configuration and run `onemac reload` \
              on every host"
         ));
         assert_eq!(said(&["a", "b", "c"], "a", &["b", "c"]), "");
-        assert!(said(&["a", "b", "c"], "b", &["c"]).contains("start one of these first: a;"));
+        assert!(said(&["a", "b", "c"], "b", &["c"]).contains("start one of these hosts first: a, or"));
         assert!(
-            said(&["a", "b", "c", "d", "e"], "b", &["c"]).contains("start more of these first: a, d, e;")
+            said(&["a", "b", "c", "d", "e"], "b", &["c"])
+                .contains("start more of these hosts first: a, d, e, or")
         );
         assert!(
-            said(&["a", "b", "c", "d"], "b", &["d"]).contains("start one of these first: a;"),
+            said(&["a", "b", "c", "d"], "b", &["d"]).contains("start one of these hosts first: a, or"),
             "half with the first"
         );
         assert_eq!(said(&["a"], "a", &[]), "", "nobody stays, and that is no news");

@@ -16,10 +16,9 @@ pub fn lock(warnings: &Warnings) {
     if let Err(why) = may_lock().and_then(|()| lock(MlockAllFlags::MCL_CURRENT)).and_then(|()| lock(on_fault))
     {
         let what = format!(
-            "the agent's memory is not locked ({why}): on a machine short of memory the lease may expire"
+            "the agent's memory is not locked ({why}), so under memory pressure it may stall and lose its lease"
         );
-        let advice =
-            "start the agent as root, or set LimitMEMLOCK=infinity in its unit (ulimit -l unlimited)";
+        let advice = "run the agent as root, or set LimitMEMLOCK=infinity in its systemd unit (`ulimit -l unlimited` in a shell)";
         warnings.raise("memory", what, advice);
     }
 }
@@ -29,7 +28,7 @@ pub fn may_lock() -> Result<(), String> {
     // Under a limit some later allocation would fail, which is worse than a slow page.
     let limit = getrlimit(Resource::RLIMIT_MEMLOCK).map_err(|e| e.to_string())?.0;
     if limit != RLIM_INFINITY && !is_above_limits() {
-        return Err(format!("its limit is {} KiB", limit / 1024));
+        return Err(format!("the memlock limit is {} KiB", limit / 1024));
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 use onemac_core::node::{HostStatus, Node, Status};
 use onemac_core::report::SPEAKS;
 
+use crate::conditions::codes;
 use crate::messages::{Protocol, Warning};
 
 /// Returns the protocols of this host and of the other living ones.
@@ -20,10 +21,11 @@ pub fn note(protocol: &Protocol) -> Option<Warning> {
     (!hosts.is_empty()).then(|| {
         Warning::new(
             format!(
-                "{hosts}: an earlier release (protocol {}); what protocol {} adds does not hold towards it",
+                "an older release (protocol {}) is running on {hosts}, so the features of protocol {} are not used there",
                 protocol.cluster, protocol.speaks
             ),
-            "upgrade the package there too, then run `onemac restart` there; no connection breaks",
+            "upgrade the package there and run `onemac restart`; existing connections are kept",
         )
+        .code(&codes::config::MIXED_VERSIONS)
     })
 }

@@ -82,7 +82,7 @@ impl RealServers {
         let is_forwarded = |service: &onemac_definition::Service| service.backends.is_some();
         self.told.retain(|name, _| definition.service(name).is_some_and(is_forwarded));
         if self.changes.end_contradicted(&context.host.name, &definition.services) {
-            tracing::info!("the definition ends changes of real servers that it contradicts");
+            tracing::info!("the new configuration overrides conflicting runtime changes to real servers");
             self.instruct(Instruction::Changes(self.changes.clone()));
         }
         if !definition.services.iter().any(is_forwarded) && self.worker.is_none() {
@@ -122,9 +122,8 @@ impl RealServers {
 
     /// Takes a report of the thread. Returns the services, each with the reason why this host cannot forward it, if there is one.
     pub fn take(&mut self, news: Option<Update>, events: &Events) -> Result<Vec<(String, Option<String>)>> {
-        let news = news.ok_or_else(|| {
-            Failure::failed("the thread that looks after real servers has ended unexpectedly")
-        })?;
+        let news =
+            news.ok_or_else(|| Failure::failed("the real server monitoring thread exited unexpectedly"))?;
         news.health_changes.into_iter().for_each(|change| events.tell(change.into_event()));
         self.told = news.servers;
         self.to_tell.extend(news.astray.into_iter().map(PeerMessage::Astray));
@@ -171,18 +170,18 @@ impl RealServers {
             (None, []) => None,
             _ => {
                 return Err(usage!(
-                    "several services have real servers: say which with --service ({})",
+                    "several services have real servers; select one with --service ({})",
                     names()
                 ));
             }
         };
-        let service = service.ok_or_else(|| Failure::usage("no service of this cluster has real servers"))?;
+        let service = service.ok_or_else(|| Failure::usage("no service in this cluster has real servers"))?;
         if let (BackendCommand::Add(_), Some((ServerAddress::Ip(ip), _))) =
             (request.command, changes::parse(&request.server))
         {
             if context.definition.vips.contains(&ip) {
                 return Err(usage!(
-                    "{ip} is a shared address: give the server's own, or `local` for the directors themselves"
+                    "{ip} is a VIP; specify the real server's own address, or `local` for the directors themselves"
                 ));
             }
             let why = match service
@@ -191,11 +190,9 @@ impl RealServers {
                 .filter(|_| context.definition.is_host(ip))
                 .map(|it| it.method)
             {
-                Some(Method::Direct) => {
-                    Some("which has to know that it is a server: write it into the definition")
-                }
+                Some(Method::Direct) => Some("so it can only be added as a real server in the config file"),
                 Some(Method::Tunnel) => {
-                    Some("which takes nothing out of a tunnel: use another server, or `local`")
+                    Some("which cannot be a tunnel endpoint; use another server, or `local`")
                 }
                 Some(Method::Nat) | None => None,
             };
@@ -204,7 +201,7 @@ impl RealServers {
         let told = self.of(&service.name);
         let me = &context.host.name;
         let said = self.changes.carry_out(me, service, &told, &request.server, request.command)?;
-        tracing::info!("an operator's command: {said}");
+        tracing::info!("operator command: {said}");
         self.instruct(Instruction::Changes(self.changes.clone()));
         Ok(said)
     }
@@ -212,7 +209,7 @@ impl RealServers {
     /// Takes the changes known to another host.
     pub fn heard(&mut self, from: &str, changes: Changes) {
         if self.changes.merge(changes) {
-            tracing::info!("{from} tells of changes of real servers");
+            tracing::info!("received runtime changes to real servers from {from}");
             self.instruct(Instruction::Changes(self.changes.clone()));
         }
     }

@@ -63,7 +63,7 @@ impl Restart {
 
 /// Tells the operator why the program is not restarted.
 pub fn refuse(answer: Answer, why: Failure) {
-    let said = format!("{why}; this agent goes on");
+    let said = format!("{why}; the current agent keeps running");
     let _ = answer.send(Err(match why.code() {
         2 => Failure::usage(said),
         _ => Failure::failed(said),
@@ -74,7 +74,7 @@ pub fn refuse(answer: Answer, why: Failure) {
 /// that fails.
 pub fn execute(program: &Path, host: &str) {
     let error = Command::new(program).args(as_host(std::env::args_os().skip(1).collect(), host)).exec();
-    tracing::error!("cannot restart {}: {error}; this agent goes on", program.display());
+    tracing::error!("cannot execute {}: {error}; the current agent keeps running", program.display());
 }
 
 /// Adds the host's name to an agent's arguments.
@@ -110,9 +110,9 @@ pub fn close_inherited() {
 /// would end.
 pub fn ensure_has(gossip: IpAddr) -> Result<()> {
     match UdpSocket::bind((gossip, 0)) {
-        Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
-            Err(failed!("this machine no longer has the address {gossip}, at which the other hosts reach it"))
-        }
+        Err(error) if error.kind() == ErrorKind::AddrNotAvailable => Err(failed!(
+            "this host no longer has its gossip address {gossip}, which the other hosts use to reach it"
+        )),
         _ => Ok(()),
     }
 }
@@ -129,14 +129,15 @@ fn try_out(program: &Path, file: &Path) -> Result<()> {
     let version = String::from_utf8_lossy(&output.stdout);
     if version.trim().is_empty() {
         return Err(failed!(
-            "{name} does not run ({}): is it a whole program? Install it again, then repeat this",
+            "{name} failed to run ({}) and may be damaged; reinstall it and try again",
             output.status
         ));
     }
     if !speaks_ours(&version) {
         return Err(failed!(
-            "{name} is {}, and this agent speaks protocol {VERSION}: run `systemctl restart \
-             onemac`: it hands the clients over first, and the new program serves when all hosts have been changed",
+            "the new binary {name} ({}) is not compatible with protocol {VERSION}, so it cannot be restarted in place. \
+             Run `systemctl restart onemac` instead, which hands this host's clients over first; the new version starts \
+             serving once all hosts are upgraded",
             version.trim(),
         ));
     }
@@ -145,7 +146,7 @@ fn try_out(program: &Path, file: &Path) -> Result<()> {
         true => Ok(()),
         // The same exit code as from `reload`.
         false => Err(usage!(
-            "{name} does not accept the definition {}: {}",
+            "the new binary {name} rejects the configuration {}: {}",
             file.display(),
             String::from_utf8_lossy(&output.stderr).trim()
         )),

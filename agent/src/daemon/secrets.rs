@@ -30,18 +30,19 @@ pub fn reread(context: &Context, status: &Status, speaks: &HashMap<String, PeerS
     let shown = path.display();
     if secrets.hash_key() != context.secrets.hash_key() {
         return Err(usage!(
-            "the secret {shown} has another seed than the secret in use and would divide the clients differently; \
-             nothing was changed. Change a secret with `onemac keygen --add` on the file in use, which keeps the seed"
+            "the secret file {shown} has a different hash seed from the one in use, which would reassign all clients; \
+             nothing was changed. To rotate the secret, run `onemac keygen --add` on the current file, which keeps the \
+             seed"
         ));
     }
     let living = living(status, &context.host.name, speaks);
     let unheard = cut_off(&context.secrets.ids(), &secrets.ids(), &living);
     if secrets != context.secrets && !unheard.is_empty() {
         return Err(usage!(
-            "the secret {shown} would cut off {0}: the file does not hold the secret by which this host hears {0}; \
-             nothing was changed. Add the new secret with `onemac keygen --add`, and drop the old one when `onemac \
-             status` says that every living host speaks the new one. If no file has both any more, or somebody else may know \
-             the old secret: stop the agent, start it with the new file, host by host",
+            "loading {shown} would cut this host off from {0}, because the file lacks the secret in use there; nothing \
+             was changed. Add the new secret with `onemac keygen --add`, and drop the old one only when `onemac status` \
+             shows that all running hosts use the new one. If you no longer have a file with both secrets, or the old \
+             one is compromised, stop each agent in turn and start it with the new file",
             unheard.join(", ")
         ));
     }
@@ -51,8 +52,8 @@ pub fn reread(context: &Context, status: &Status, speaks: &HashMap<String, PeerS
 /// Describes the secrets that are accepted from now on.
 pub fn accepted(secrets: &Secrets) -> String {
     match secrets.ids()[..] {
-        [first, second] => format!("the secrets {first} and {second} are accepted"),
-        _ => format!("the secret {} alone is accepted", list(&secrets.ids())),
+        [first, second] => format!("secrets {first} and {second} are accepted"),
+        _ => format!("only secret {} is accepted", list(&secrets.ids())),
     }
 }
 
@@ -91,46 +92,51 @@ fn stage(ours: &[SecretId], living: &[Peer<'_>], dead: &[&str], file: &str) -> O
     let names = |of: &dyn Fn(&Peer<'_>) -> bool| {
         living.iter().filter(|peer| of(peer)).map(|peer| peer.name).collect::<Vec<_>>().join(", ")
     };
-    let copy = |to: &str| format!("copy {file} of this host to {to} (mode 0600), then `onemac reload` there");
+    let copy =
+        |to: &str| format!("copy {file} from this host to {to} (mode 0600), then run `onemac reload` there");
     let [first, second] = ours[..] else {
         let more = names(&|peer| peer.speaks.accepts.iter().any(|id| !ours.contains(id)));
         if more.is_empty() {
             return None;
         }
         let wants_another = names(&|peer| peer.speaks.accepts.first().is_some_and(|id| !ours.contains(id)));
-        let what =
-            format!("the secret is being changed: {} alone is accepted here, two are by {more}", list(ours));
+        let what = format!(
+            "secret rotation in progress: this host accepts only {}, but two secrets are accepted on {more}",
+            list(ours)
+        );
         return Some(match wants_another.is_empty() {
             true => (what, copy(&more)),
             false => (
                 what,
                 format!(
-                    "copy the secret file of {wants_another} to {file} here (mode 0600), then `onemac reload` here"
+                    "copy the secret file from {wants_another} to {file} on this host (mode 0600), then run `onemac reload` here"
                 ),
             ),
         });
     };
-    let what = format!("the secret is being changed: {first}, the new one, and {second} are accepted here");
+    let what = format!("secret rotation in progress: this host accepts {first} (new) and {second} (old)");
     let without = names(&|peer| !peer.accepts(first));
     if !without.is_empty() {
-        return Some((format!("{what}; {first} is not accepted yet by {without}"), copy(&without)));
+        return Some((format!("{what}; {first} has not been loaded on {without} yet"), copy(&without)));
     }
     let old = names(&|peer| peer.speaks.last != Some(first));
     if !old.is_empty() {
         return Some((
-            format!("{what}; {second} is still spoken by {old}"),
-            format!("usually clears by itself within a second; if it persists, {}", copy(&old)),
+            format!("{what}; {second} is still used by {old}"),
+            format!("this usually clears within a second; if it persists, {}", copy(&old)),
         ));
     }
     let absent = match dead.is_empty() {
         true => String::new(),
-        false => format!("; copy it to {}, unreachable now, before the agent starts there", dead.join(", ")),
+        false => {
+            format!("; also copy it to {} (currently down) before the agent starts there", dead.join(", "))
+        }
     };
     Some((
-        format!("{what}; every living host speaks {first}"),
+        format!("{what}; all running hosts use {first}"),
         format!(
-            "`onemac keygen --drop {file}`, copy the file to every host (mode 0600), then `onemac reload` on every \
-             host{absent}"
+            "run `onemac keygen --drop {file}`, copy the file to every host (mode 0600), then run `onemac reload` on \
+             every host{absent}"
         ),
     ))
 }
@@ -183,18 +189,18 @@ mod tests {
         // First only another host has the new secret, then only this one.
         says(
             told(&[1], &[peer("a", 1, &[2, 1]), peer("b", 1, &[1])], &[]),
-            &["copy the secret file of a to key here"],
+            &["copy the secret file from a to key on this host"],
         );
         says(
             told(&[2, 1], &[peer("a", 1, &[1]), peer("b", 2, &[2, 1])], &[]),
-            &["02020202 is not accepted yet by a", "copy key of this host to a"],
+            &["02020202 has not been loaded on a", "copy key from this host to a"],
         );
-        says(told(&[2, 1], &[peer("a", 1, &[2, 1])], &[]), &["01010101 is still spoken by a"]);
+        says(told(&[2, 1], &[peer("a", 1, &[2, 1])], &[]), &["01010101 is still used by a"]);
         says(
             told(&[2, 1], &[peer("a", 2, &[2, 1]), peer("b", 2, &[2])], &["c"]),
-            &["every living host speaks 02020202", "keygen --drop key", "copy it to c, unreachable now"],
+            &["all running hosts use 02020202", "keygen --drop key", "also copy it to c (currently down)"],
         );
         // This host has dropped the old secret, another one has not.
-        says(told(&[2], &[peer("a", 2, &[2, 1])], &[]), &["copy key of this host to a"]);
+        says(told(&[2], &[peer("a", 2, &[2, 1])], &[]), &["copy key from this host to a"]);
     }
 }

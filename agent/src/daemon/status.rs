@@ -15,6 +15,7 @@ use onemac_decisions::agent::Agent;
 use onemac_decisions::for_core::check_service;
 use onemac_definition::{Keyword, Mode};
 
+use self::problems::excluded;
 use super::checks::Checks;
 use super::conntrack_scan::ConntrackScanner;
 use super::context::Context;
@@ -23,7 +24,8 @@ use super::leaving::cost_of_leaving;
 use super::probes::{Probes, answers};
 use super::real_servers::RealServers;
 use super::transports::Transports;
-use super::{event_log, protocol, secrets};
+use super::{protocol, secrets};
+use crate::conditions::{Unhealthy, codes, host_state};
 use crate::director::engine;
 use crate::director::updates::Servers;
 use crate::gossip::auth::PeerSecrets;
@@ -47,16 +49,6 @@ pub struct Snapshot<'a> {
     pub path: &'a PathState,
     /// State of the XDP program, which drops packets before the rules.
     pub xdp: xdp::Told,
-}
-
-/// Returns the reason for which a host serves a service only as long as no other host does.
-fn spared(h: &HostStatus, service: &str) -> Option<&'static str> {
-    match &*h.report {
-        report if report.state == HostState::Leaving => Some("it leaves"),
-        report if report.drained.contains(service) => Some("its operator has drained it"),
-        report if report.weight == 0 => Some("its weight is 0"),
-        _ => None,
-    }
 }
 
 /// Returns the hosts that claim a slice.
@@ -101,7 +93,10 @@ impl Snapshot<'_> {
             cost_of_leaving(&node.definitions, &core).into_iter().map(Into::into).collect();
         notes.extend(protocol::note(&protocol));
         let of_definition = context.definition.notes().into_iter();
-        notes.extend(of_definition.map(|note| Warning::new(note.what, note.advice)));
+        notes.extend(
+            of_definition
+                .map(|note| Warning::new(note.what, note.advice).code(&codes::config::CONFIG_ADVICE)),
+        );
         let leaving = node.definitions.kept().leaving.values();
         let staged = |(id, waits)| Staged { definition: short(id), waits_for: Vec::from_iter(waits) };
         Status {
@@ -214,7 +209,7 @@ impl Snapshot<'_> {
     }
 
     /// Returns the last error of a host's check of a service, if the service is unhealthy there.
-    fn illness(&self, h: &HostStatus, service: &str) -> Option<String> {
+    fn health_reason(&self, h: &HostStatus, service: &str) -> Option<String> {
         match h.name == self.context.host.name {
             true => self.agent.healths.why(service),
             false => h.report.ill.get(service).cloned(),
@@ -229,38 +224,38 @@ impl Snapshot<'_> {
         // An incarnation that has just begun has no view yet.
         let serves = h.report.state.serves();
         let ineligible = h.ineligible.get(service).or((!serves).then_some(&NotServing));
-        let said = self.illness(h, service);
-        let why = match (ineligible, &said) {
-            (Some(Off), _) => Some("`mode: off`".into()),
-            (Some(NotListed), _) => Some("it is not among the `hosts` of this service".into()),
-            (Some(Absent | NotServing), _) => Some(match self.state_of(h).as_str() {
-                "left" => "it has left the cluster".into(),
-                "unknown" => "it has not been heard yet".into(),
+        let reason = self.health_reason(h, service);
+        let health = reason.as_deref().map(Unhealthy::decode).map(|reason| match reason.is_fault() {
+            true => format!("unhealthy: {reason}"),
+            false => reason.to_string(),
+        });
+        let why = match ineligible {
+            Some(Off) => Some("the service is disabled (`mode: off`)".into()),
+            Some(NotListed) => Some("the host is not listed in the service's `hosts`".into()),
+            Some(Absent | NotServing) => Some(match self.state_of(h).as_str() {
+                "left" => "the host has left the cluster".into(),
+                "unknown" => "no heartbeat has been received from the host yet".into(),
                 _ if h.alive && h.report.definition != self.agent.definition() => {
-                    "it runs by another definition".into()
+                    "the host has a different configuration".into()
                 }
-                "serving" | "draining" => "this host has not taken it into its view yet".into(),
-                state => format!("it is {state}"),
+                "serving" | "draining" => "the host is not part of the local membership view yet".into(),
+                state => format!("the host is {}", host_state(state)),
             }),
-            (Some(Drained), _) => Some("its operator has drained it".into()),
-            (Some(NoWeight), _) => Some("its weight is 0".into()),
-            (Some(Blind), _) => Some("clients do not reach it".into()),
-            (Some(Ill), Some(said)) if event_log::is_routine(said) => Some(said.clone()),
-            (Some(Ill), Some(said)) => Some(format!("ill: {said}")),
-            (Some(Ill), None) => Some("ill".into()),
-            (Some(Companion), _) => Some("a service that goes with this one is ill or drained there".into()),
-            (Some(Standby), _) => Some("standby: another host holds this service".into()),
-            (None, Some(said)) if event_log::is_routine(said) => {
-                Some(format!("{said}; it serves because no other host does"))
+            Some(Drained) => Some("drained by an operator".into()),
+            Some(NoWeight) => Some("the host has weight 0".into()),
+            Some(Blind) => Some("the host receives no VIP traffic".into()),
+            Some(Ill) => health.or_else(|| Some("unhealthy".into())),
+            Some(Companion) => {
+                Some("a service that must run on the same host is unhealthy or drained there".into())
             }
-            (None, Some(said)) => Some(format!("ill: {said}; it serves because no host is well")),
-            (None, None) => {
-                spared(h, service).map(|why| format!("{why}; it serves because no other host does"))
-            }
+            Some(Standby) => Some("standby (another host is active)".into()),
+            None => health
+                .or_else(|| excluded(h, service).map(|excluded| format!("the host {excluded}")))
+                .map(|why| format!("{why}; still serving because no other host is available")),
         };
         let eligible = matches!(ineligible, None | Some(Blind | Companion | Ill | Standby));
         let moving = Some(h.report.moving.get(service).filter(|_| h.alive).map_or(0, SliceSet::len));
-        Standing { eligible, healthy: said.is_none(), why, moving }
+        Standing { eligible, healthy: reason.is_none(), why, moving }
     }
 
     /// Returns the slices that have moved on, with their remaining connections.
@@ -291,7 +286,7 @@ impl Snapshot<'_> {
         let owned: u32 = status.services.iter().map(|s| s.owned).sum();
         let slices = self.context.definition.slices as usize * status.services.len();
         let state = word(status.state);
-        format!("{state}, {owned} of {slices} slices, {alive} of {} hosts alive", status.hosts.len())
+        format!("{state}, {owned} of {slices} slices, {alive} of {} hosts up", status.hosts.len())
     }
 
     /// Returns the output of `onemac owner`; an error if there is no such service.

@@ -40,8 +40,8 @@ impl Surroundings {
 
     /// Starts a check if one is due; checks the gossip address each time. Never waits.
     pub fn look(&mut self, now: Time, context: &Context, kernel: &Arc<Kernel>) {
-        let advice = "put it back, and see that it stays (a static address, a reservation of the DHCP server); until then do not \
-                      restart this agent: it could not listen there";
+        let advice = "restore the address and make it permanent (a static address or a DHCP reservation); do not restart \
+             the agent until then, because it cannot start without it";
         context.warnings.set(
             GOSSIP,
             ensure_has(context.host.gossip.ip()).err().map(|why| why.to_string()),
@@ -60,9 +60,11 @@ impl Surroundings {
             (context.warnings.clone(), Arc::clone(&self.looks), Arc::clone(kernel));
         kernel.links.runtime.clone().spawn(async move {
             match kernel.other_device().await {
-                Ok(what) => {
-                    warnings.set(TAKEN, what, "it takes clients from the cluster: remove the address there")
-                }
+                Ok(what) => warnings.set(
+                    TAKEN,
+                    what,
+                    "remove the VIP from that interface, because it draws clients away from the cluster",
+                ),
                 // The device may be down, which has a warning of its own.
                 Err(error) => tracing::debug!("{error}"),
             }

@@ -93,7 +93,7 @@ impl Systemd {
         if !message.is_empty()
             && let Err(error) = socket.send_to_addr(message.as_bytes(), systemd)
         {
-            tracing::debug!("systemd was not told: {error}");
+            tracing::debug!("cannot notify systemd: {error}");
             self.due = now + AGAIN;
             return;
         }

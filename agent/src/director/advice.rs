@@ -23,15 +23,15 @@ fn of_service(definition: &Definition, service: &Service) -> Vec<String> {
         if let Some(vip) = vips.iter().find(of_version).filter(|_| !is_served) {
             let which = if version == IpVersion::V4 { "IPv4" } else { "IPv6" };
             notes.push(format!(
-                "service {name}: clients of {vip} get no answer, for no real server has an {which} address; add one, or give the \
-                 service `vips` without that address"
+                "service {name}: clients of {vip} will get no reply because no real server has an {which} address; add \
+                 one, or leave that VIP out of the service's `vips`"
             ));
         }
     }
     if service.check.is_some() && backends.check.is_some() && !is_about_host(service) {
         notes.push(format!(
-            "service {name}: its own `check` does nothing beside `backends.check`, which tries the real servers; only the type \
-             `exec` says whether a director is fit"
+            "service {name}: `check` is ignored because `backends.check` is set; only a `check` of type `exec` can be \
+             combined with it, to test the director itself"
         ));
     }
     notes
@@ -50,7 +50,7 @@ mod tests {
             )))
         };
         let v4 = "{ address: 10.0.0.1 }";
-        assert!(web("", v4)[0].contains("clients of 2001:db8::25 get no answer"));
+        assert!(web("", v4)[0].contains("clients of 2001:db8::25 will get no reply"));
         assert_eq!(web("vips: [192.0.2.25],", v4), Vec::<String>::new());
         assert_eq!(web("", &format!("{v4}, {{ address: local }}")), Vec::<String>::new());
     }

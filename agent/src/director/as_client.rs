@@ -44,15 +44,15 @@ pub fn rules(check: Option<&Check>) -> Rules {
 pub fn why_ill(method: Method) -> &'static str {
     match method {
         Method::Direct => {
-            "it accepts no connection at the shared address: put that on its loopback device (`onemac realserver`)"
+            "the server does not accept connections to the VIP; add the VIP to its loopback interface (see `onemac realserver`)"
         }
         Method::Tunnel => {
-            "it accepts no connection at the shared address by the tunnel: it needs the tunnel's end and that address \
-             (`onemac realserver`)"
+            "the server does not accept tunnelled connections to the VIP; it needs a tunnel interface and the VIP (see \
+             `onemac realserver`)"
         }
         Method::Nat => {
-            "its answers to clients do not come back to this host: its default gateway must be the `gateway` of the \
-             definition, or this host; or set `snat: true`"
+            "the server's replies do not return through this director; set its default gateway to the configured \
+             `gateway` or to this host, or set `snat: true`"
         }
     }
 }
@@ -113,7 +113,7 @@ pub fn ask(
             }
             // The error is this host's, and tells nothing about the servers.
             Err(error) => {
-                tracing::debug!("cannot ask real servers in the name of clients: {error}");
+                tracing::debug!("cannot probe real servers through the forwarding path: {error}");
                 Vec::new()
             }
         }

@@ -62,20 +62,22 @@ impl Entry {
         let by = &self.by;
         let said = match (self.to, defined) {
             (Change::Weight(to), None) if self.over.is_none() => {
-                format!("{server} is not in the definition: it was added with the weight {to}")
+                format!("{server} was added at runtime with weight {to}")
             }
             (_, None) => return None,
             (_, Some(weight)) if self.over != Some(weight) => return None,
             (Change::Weight(to), Some(weight)) if to == weight => return None,
             (Change::Weight(0), Some(weight)) => {
-                format!("{server} is drained; the definition gives it the weight {weight}")
+                format!("{server} is drained; its configured weight is {weight}")
             }
             (Change::Weight(to), Some(weight)) => {
-                format!("{server} has the weight {to}; the definition gives it {weight}")
+                format!("{server} has weight {to}; its configured weight is {weight}")
             }
-            (Change::Removed, Some(_)) => format!("{server} is removed; the definition has it"),
+            (Change::Removed, Some(_)) => {
+                format!("{server} was removed at runtime but is still in the config file")
+            }
         };
-        Some(format!("{said} (by a command on {by})"))
+        Some(format!("{said} (changed on {by})"))
     }
 }
 
@@ -144,9 +146,9 @@ impl Changes {
             }
         }
         match ended.is_empty() {
-            true => format!("the servers of {} are as the definition has them", service.name),
+            true => format!("the real servers of {} already match the configuration", service.name),
             false => format!(
-                "the servers of {} are as the definition has them again; ended: {}",
+                "the real servers of {} match the configuration again; undone: {}",
                 service.name,
                 ended.join("; ")
             ),
@@ -171,7 +173,8 @@ impl Changes {
         }
         if self.0.len() >= MAX && !self.0.contains_key(&key) {
             return Err(failed!(
-                "{MAX} servers were changed at run time: write the changes into the definition and reload it"
+                "the limit of {MAX} runtime changes to real servers has been reached; add the changes to the config file \
+                 and reload it"
             ));
         }
         let version = self.next_version();
@@ -334,9 +337,9 @@ pub(super) mod tests {
         assert_eq!(
             changes.deviations(&web),
             [
-                "10.0.0.1:8080 has the weight 7; the definition gives it 5 (by a command on a)",
-                "10.0.0.2 is removed; the definition has it (by a command on a)",
-                "10.0.0.3 is not in the definition: it was added with the weight 2 (by a command on a)",
+                "10.0.0.1:8080 has weight 7; its configured weight is 5 (changed on a)",
+                "10.0.0.2 was removed at runtime but is still in the config file (changed on a)",
+                "10.0.0.3 was added at runtime with weight 2 (changed on a)",
             ]
         );
         changes.typed("b", &web, "", BackendCommand::Reset).unwrap();

@@ -22,13 +22,13 @@ impl Changes {
     ) -> Result<String> {
         let name = &service.name;
         let Some(backends) = &service.backends else {
-            return Err(usage!("{name} has no real servers: it is served by the cluster's hosts themselves"));
+            return Err(usage!("service {name} has no real servers; the cluster hosts serve it directly"));
         };
         if command == BackendCommand::Reset {
             return Ok(self.reset(me, service));
         }
         let (address, port) = parse(server).ok_or_else(|| {
-            usage!("`{server}` is no server: write an address, an address with a port, or `local`")
+            usage!("`{server}` is not a valid server; specify an address, an address with a port, or `local`")
         })?;
         let mut servers = self.servers(service);
         let usual = service.ports.first().map(|range| range.first);
@@ -45,29 +45,31 @@ impl Changes {
         let missing = || {
             let names: Vec<String> =
                 servers.iter().filter(|s| !s.removed).map(|s| pool::print(s.address, s.port)).collect();
-            usage!("{name} has no server {server}; its servers are {}", names.join(", "))
+            usage!("service {name} has no real server {server}; its servers are {}", names.join(", "))
         };
         let (to, said) = match command {
             BackendCommand::Add(_) if known.is_some() => {
                 return Err(usage!(
-                    "{name} has the server {server} already: `onemac backend weight` changes it"
+                    "{server} is already a real server of {name}; use `onemac backend weight` to change its weight"
                 ));
             }
             BackendCommand::Add(weight) => {
                 may_be_added(backends, address, port).map_err(Failure::usage)?;
-                (Change::Weight(weight), format!("{server} is a server of {name}, with the weight {weight}"))
+                (Change::Weight(weight), format!("added {server} to {name} with weight {weight}"))
             }
             BackendCommand::Weight(0) | BackendCommand::Drain => {
                 let known = known.ok_or_else(missing)?;
                 may_go(name, backends, &servers, known)?;
                 (
                     Change::Weight(0),
-                    format!("{server} is drained of {name}: it takes nothing new and keeps its connections"),
+                    format!(
+                        "drained {server} in {name}: it gets no new connections and keeps its existing ones"
+                    ),
                 )
             }
             BackendCommand::Weight(weight) => {
                 known.ok_or_else(missing)?;
-                (Change::Weight(weight), format!("{server} has the weight {weight} in {name}"))
+                (Change::Weight(weight), format!("set the weight of {server} in {name} to {weight}"))
             }
             // Done above.
             BackendCommand::Reset => return Ok(String::new()),
@@ -76,7 +78,9 @@ impl Changes {
                 may_go(name, backends, &servers, known)?;
                 (
                     Change::Removed,
-                    format!("{server} is no server of {name} any more; its connections stay until they end"),
+                    format!(
+                        "removed {server} from {name}; its existing connections are kept until they close"
+                    ),
                 )
             }
         };
@@ -94,7 +98,8 @@ fn may_go(service: &str, backends: &Backends, servers: &[Server], gone: &Server)
     let served = || IpVersion::BOTH.into_iter().filter(|version| of(*version)(&gone));
     if !served().any(|version| others().any(|s| of(version)(&s))) {
         return Err(failed!(
-            "{server} is the last server of {service} that takes clients: add or weigh another one first"
+            "{server} is the last server of {service} that accepts new connections; add another server or give one a \
+             non-zero weight first"
         ));
     }
     if !gone.healthy || gone.weight == 0 {
@@ -105,8 +110,8 @@ fn may_go(service: &str, backends: &Backends, servers: &[Server], gone: &Server)
             others().filter(of(version)).filter(|s| !s.healthy).map(Server::text).collect();
         if !ill.is_empty() && ill.len() == others().filter(of(version)).count() {
             return Err(failed!(
-                "{server} is the last server of {service} that is healthy, for the check of {} fails: repair that first, or \
-                 add another server",
+                "{server} is the last healthy server of {service} (the health check is failing on {}); fix that or add \
+                 another server first",
                 ill.join(", ")
             ));
         }
@@ -116,15 +121,15 @@ fn may_go(service: &str, backends: &Backends, servers: &[Server], gone: &Server)
     if backends.sorry.is_some() && pool::has_quorum(backends, servers) && !pool::has_quorum(backends, &left) {
         let left = left.iter().filter(|s| s.healthy);
         let (quorum, left) = match backends.quorum {
-            Quorum::Servers(least) => (least.to_string(), format!("{} would be left", left.count())),
+            Quorum::Servers(least) => (least.to_string(), format!("{} would remain", left.count())),
             Quorum::Weight { weight, .. } => {
                 let sum: u32 = left.map(|s| u32::from(s.weight)).sum();
-                (format!("{{ weight: {weight} }}"), format!("a weight of {sum} would be left"))
+                (format!("{{ weight: {weight} }}"), format!("a total weight of {sum} would remain"))
             }
         };
         return Err(failed!(
-            "without {server} {service} has fewer healthy servers than its `quorum: {quorum}`, and all new clients would go to \
-             the sorry server ({left}): repair or add another server first, or lower the quorum"
+            "without {server}, {service} would fall below its `quorum: {quorum}` ({left}) and all new connections would \
+             go to the sorry server; fix or add another server first, or lower the quorum"
         ));
     }
     Ok(())
@@ -137,17 +142,17 @@ fn may_be_added(
 ) -> std::result::Result<(), String> {
     if port.is_some() && backends.method != Method::Nat {
         return Err(format!(
-            "a server's port has a meaning with the method nat only, not with {}",
+            "a real server can have its own port only with method nat, not with {}",
             backends.method
         ));
     }
     let defined = || backends.servers.iter().filter_map(|server| pool::ip(server.address));
     match pool::ip(address) {
         Some(ip) if ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() => {
-            Err(format!("{ip} is no address of a server; for the directors themselves write `local`"))
+            Err(format!("{ip} is not a valid real server address; use `local` for the directors themselves"))
         }
         Some(ip) if defined().count() > 0 && defined().all(|other| other.is_ipv4() != ip.is_ipv4()) => {
-            Err(format!("{ip} is of another IP version than all servers of the definition"))
+            Err(format!("{ip} is of a different IP version from all configured real servers"))
         }
         _ => Ok(()),
     }
@@ -181,7 +186,7 @@ mod tests {
         );
         for command in [BackendCommand::Drain, BackendCommand::Weight(0), BackendCommand::Remove] {
             let why = changes.typed("a", &web, "10.0.0.2", command).unwrap_err().to_string();
-            assert!(why.contains("quorum: 2") && why.contains("1 would be left"), "{why}");
+            assert!(why.contains("quorum: 2") && why.contains("1 would remain"), "{why}");
         }
         changes.typed("a", &web, "10.0.0.3", BackendCommand::Add(1)).unwrap();
         changes.typed("a", &web, "10.0.0.2", BackendCommand::Drain).unwrap();
@@ -204,7 +209,7 @@ mod tests {
             changes.clone().carry_out("a", &web, &told, server, BackendCommand::Drain)
         };
         let why = drain("10.0.0.1:8080", Some("no answer")).unwrap_err().to_string();
-        assert!(why.contains("10.0.0.1:8080") && why.contains("the check of 10.0.0.2 fails"), "{why}");
+        assert!(why.contains("10.0.0.1:8080") && why.contains("failing on 10.0.0.2"), "{why}");
         assert!(drain("10.0.0.1:8080", Some(UNTRIED)).is_ok() && drain("10.0.0.1:8080", None).is_ok());
         assert!(drain("10.0.0.2", Some("no answer")).is_ok(), "it has no clients");
     }

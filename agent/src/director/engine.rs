@@ -13,7 +13,7 @@ pub fn told(definition: &Definition) -> BTreeMap<String, String> {
 /// The engine, the method, and the setting that has decided about the engine where the definition leaves the choice.
 pub fn of(backends: &Backends) -> String {
     let why = match (backends.engine, backends.only_by_ipvs()) {
-        (Engine::Auto, Some(setting)) => format!(", for `{setting}`"),
+        (Engine::Auto, Some(setting)) => format!(", required by `{setting}`"),
         _ => String::new(),
     };
     format!("{} ({}{why})", backends.forwarded_by(), backends.method)

@@ -144,7 +144,7 @@ fn mac_of(device: u32) -> io::Result<Option<MacAddr>> {
     let found = addresses.find_map(|address| {
         address.as_link_addr().filter(|address| address.ifindex() == device as usize).copied()
     });
-    let found = found.ok_or_else(|| io::Error::other("the device is gone"))?;
+    let found = found.ok_or_else(|| io::Error::other("the interface no longer exists"))?;
     Ok(found.addr().filter(|_| found.hatype() == libc::ARPHRD_ETHER).map(MacAddr))
 }
 

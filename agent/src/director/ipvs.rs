@@ -71,9 +71,13 @@ impl Table {
                 changes.iter().for_each(|change| tracing::info!("IPVS: {change}"));
             }),
         };
-        let what =
-            followed.err().map(|error| format!("real servers are not reached as they should be: {error}"));
-        self.warnings.set("ipvs", what, "the agent goes on trying; `ipvsadm -Ln` shows the table");
+        let what = followed.err().map(|error| {
+            format!(
+                "cannot update the IPVS table, so connections may not reach the right real \
+                 servers: {error}"
+            )
+        });
+        self.warnings.set("ipvs", what, "inspect the table with `ipvsadm -Ln`; the agent keeps retrying");
         if let State::On(engine) = &mut *state {
             self.synchronise(engine, wanted);
             self.time_out(engine, wanted);
@@ -85,12 +89,11 @@ impl Table {
         let Engine { ipvs, made, shared } = engine;
         let done = made.timeouts.follow(ipvs, wanted.general.timeouts.as_ref(), *shared);
         done.iter().flatten().for_each(|what| tracing::info!("IPVS: {what}"));
-        let what =
-            done.err().map(|e| format!("idle connections are not forgotten when `ipvs_timeouts` says: {e}"));
+        let what = done.err().map(|e| format!("cannot apply `ipvs_timeouts`: {e}"));
         self.warnings.set(
             "ipvs-timeouts",
             what,
-            "remove those virtual services, or leave `ipvs_timeouts` out",
+            "remove those virtual services, or remove `ipvs_timeouts` from the configuration",
         );
     }
 
@@ -102,16 +105,19 @@ impl Table {
         done.iter().flatten().for_each(|what| tracing::info!("IPVS: {what}"));
         if let (Ok([_, ..]), Some(ConnectionSync { interface, .. })) = (done.as_deref(), sync) {
             tracing::warn!(
-                "connections are told to other directors on {interface} without authentication: whoever can send there can lead \
-                 clients astray"
+                "IPVS connection synchronisation on {interface} is not authenticated: any machine on that network can \
+                 misdirect clients"
             );
         }
-        let untold =
-            |e| format!("other directors are not told of connections, which break if this host dies: {e}");
+        let untold = |e| {
+            format!(
+                "connections are not being synchronised to the other directors, and will break if this host fails: {e}"
+            )
+        };
         self.warnings.set(
             "ipvs-sync",
             done.err().map(untold),
-            "see `sync` in the definition; the agent goes on trying",
+            "check the `sync` section of the configuration; the agent keeps retrying",
         );
     }
 
@@ -121,9 +127,10 @@ impl Table {
         match full_percent {
             FULL_PERCENT.. => self.warnings.raise(
                 KEY,
-                "this host remembers nearly as many connections to real servers as it has room for: those beyond that break when \
-                 servers or weights change",
-                "add a director, or give this machine more memory: the room grows with it when the agent starts after a boot",
+                "this director's connection table is nearly full; connections that do not fit can break when real servers \
+                 or weights change",
+                "add a director, or add memory to this host (the table is sized from the memory size at the first start \
+                 after a boot)",
             ),
             0..CALM_PERCENT => self.warnings.clear(KEY),
             _ => {}
@@ -312,13 +319,14 @@ impl Engine {
         let synchronisation = self.made.synchronisation.stop(&mut self.ipvs);
         let timeouts = self.made.timeouts.restore(&mut self.ipvs);
         self.made.sysctls.restore()?;
-        let mut told: Vec<String> = removed?.iter().map(|key| format!("the virtual service {key}")).collect();
+        let mut told: Vec<String> =
+            removed?.iter().map(|key| format!("IPVS virtual service {key}")).collect();
         saved?;
         if !synchronisation?.is_empty() {
-            told.push("the synchronisation of connections".into());
+            told.push("the IPVS sync daemon".into());
         }
         if timeouts?.is_some() {
-            told.push("the change to the timeouts of connections".into());
+            told.push("the change to the IPVS timeouts".into());
         }
         told.extend(settings.iter().map(|path| format!("the change to {}", path.replace('/', "."))));
         Ok(told)
@@ -351,8 +359,8 @@ fn hidden(others: impl Iterator<Item = table::Key>, wanted: &[VirtualService]) -
 fn refused(Foreign(keys): &Foreign) -> Failure {
     let line = |key| {
         format!(
-            "the kernel's IPVS has the virtual service {key} already, and onemac did not make it: remove it with \
-             `ipvsadm -D {key}`, and stop what makes it (keepalived, ldirectord, ipvsadm.service)"
+            "IPVS virtual service {key} already exists and was not created by onemac; remove it with `ipvsadm -D {key}` \
+             and stop whatever creates it (keepalived, ldirectord or ipvsadm.service)"
         )
     };
     Failure::failed(keys.iter().map(line).collect::<Vec<_>>().join("\n"))
@@ -376,19 +384,17 @@ fn settings(Wanted { services, devices, general }: &Wanted, stranded: bool) -> V
         optional: false,
         reason,
     };
-    let persistent =
-        "persistent clients leave a server without weight only while an unhealthy or removed one has some";
-    let removed = "a connection whose server has been removed ends, instead of being kept in silence";
+    let persistent = "moves persistent clients off a server that is unhealthy or has been removed";
+    let removed = "closes connections to a removed server instead of silently dropping their packets";
     let mut table = vec![setting("expire_quiescent_template", stranded.into(), persistent)];
     table.push(setting("expire_nodest_conn", 1, removed));
     if services.iter().any(VirtualService::is_hashed) {
-        let goes_on =
-            "a connection that another director began goes on here: the hash leads to the same server";
+        let goes_on = "lets this director continue a connection that another one started; the hash selects the same server";
         table.push(setting("sloppy_tcp", 1, goes_on));
     }
     if general.sync.is_some() {
-        let both = "every director forwards, and is told of the others' connections as well";
-        let again = "other directors are told of a connection again and again, or they would forget it";
+        let both = "lets every director forward traffic while it also receives the others' connections";
+        let again = "resends connections periodically so that they do not expire on the other directors";
         table.extend([setting("backup_only", 0, both), setting("sync_refresh_period", REFRESH_S, again)]);
     }
     let has = |ipv6: bool| services.iter().any(|service| service.entry.key.is_ipv6() == ipv6);

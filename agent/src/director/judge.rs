@@ -22,6 +22,7 @@ use super::saved::Saved;
 use super::server_health::{ServerHealth, in_tens, warmth};
 use super::updates::{HealthChange, Servers};
 use super::virtual_services::{self, VirtualService};
+use crate::conditions::Unhealthy;
 use crate::messages::{Backend, ClusterShare, UNTRIED};
 
 /// Minimum time for which a server that a reload removes is kept: connections are counted by then.
@@ -174,7 +175,9 @@ impl Judge {
         let check = of_service.and_then(|service| check_of(service, changes::parse(server)?));
         let feedback = check.is_some_and(|check| check.feedback);
         if feedback && result.is_ok() && percentage.is_none() {
-            result = Err("its answer does not begin with a percentage from 0 to 100 (`feedback`)".into());
+            result =
+                Err("the response does not begin with a percentage from 0 to 100, which `feedback` requires"
+                    .into());
         }
         let Some(known) = self.known.get_mut(&(service.to_owned(), server.to_owned())) else { return };
         let Some(health) = &mut known.health else { return };
@@ -246,7 +249,7 @@ impl Judge {
                 server.healthy = why.is_none();
                 server.warmth = warmth(known.rose, backends.slow_start, now);
                 server.wants = known.wants.unwrap_or(100);
-                let ill = why.as_deref().filter(|why| *why != UNTRIED);
+                let ill = why.as_deref().filter(|why| Unhealthy::decode(why).is_fault());
                 // A server that gets no clients is not reported as unhealthy, nor as healthy because of that.
                 let is_told = server.weight > 0 || ill.is_none();
                 if is_told && let Some(is_ill) = known.change_to_tell(now, ill.is_some()) {
@@ -296,12 +299,12 @@ impl Judge {
             let is_silent = service.all_failed == AllFailed::Silent && backends.sorry.is_none();
             let last_resort = pool::last_resort(backends, &servers)
                 .filter(|_| !begins)
-                .map(|all| if is_silent { "nobody (`all_failed: silent`)".into() } else { all });
-            let answering = format!("{healthy} of its {} real servers answer this host", listed.len());
+                .map(|all| if is_silent { "no server (`all_failed: silent`)".into() } else { all });
+            let answering = format!("{healthy} of {} real servers are healthy", listed.len());
             let why = match &last_resort {
                 _ if begins => UNTRIED.to_owned(),
                 None => answering,
-                Some(who) => format!("{answering}, new clients go to {who}"),
+                Some(who) => format!("{answering}; new connections go to {who}"),
             };
             let has_quorum = pool::has_quorum(backends, &servers);
             match has_quorum || begins {

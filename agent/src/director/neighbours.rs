@@ -166,7 +166,7 @@ enum Entry {
 
 async fn table(handle: &Handle) -> Result<Vec<Neighbour>> {
     let all = handle.neighbours().get().execute().try_filter_map(|one| std::future::ready(Ok(read(&one))));
-    all.try_collect().await.map_err(cannot!("read the kernel's table of neighbours"))
+    all.try_collect().await.map_err(cannot!("read the kernel's neighbour table"))
 }
 
 /// Returns those of these machines that do not answer the kernel on this device. It asks anew where it believes that a machine is
@@ -253,13 +253,13 @@ pub async fn survey(definition: &Definition, device: &str) -> Result<Neighbours>
             // This host itself.
             Some(Way { device, .. }) if Some(device) == own && definition.is_host(*server) => continue,
             Some(Way { by_gateway: true, .. }) => "behind a router",
-            Some(_) => "behind another device",
-            None => "nowhere: there is no route to it",
+            Some(_) => "on another interface's network",
+            None => "unreachable (no route)",
         };
         // An address or a route may come a little later, as at boot.
         return Err(failed!(
-            "the real server {server} is {why}, and the method `direct` reaches only servers on the segment of {device}; \
-             give {device} an address of the server's network, or use the method `nat`"
+            "real server {server} is {why}, but method `direct` can only reach servers on the same segment as {device}; \
+             give {device} an address in the server's subnet, or use method `nat`"
         ));
     }
     let mac = |one: Neighbour| match one.entry {

@@ -150,7 +150,7 @@ pub fn last_resort(backends: &Backends, servers: &[Server]) -> Option<String> {
             Some(sorry) if none_is_well || !has_quorum(backends, servers) => {
                 Some(format!("the sorry server {}", print(sorry.address, sorry.port)))
             }
-            None if none_is_well => Some("all of them, ill as they are".to_owned()),
+            None if none_is_well => Some("all servers, including unhealthy ones".to_owned()),
             _ => None,
         }
     };

@@ -54,7 +54,7 @@ impl Saved {
         let path = path(run_dir);
         if let Err(error) = files::write(&path, self) {
             tracing::warn!(
-                "cannot write {}: {error}; a restart forgets changes of real servers",
+                "cannot write {}: {error}; runtime changes to real servers will be lost on restart",
                 path.display()
             );
         }

@@ -65,7 +65,7 @@ impl ServerHealth {
             && !hosts.is_here(address)
             && !heard.answering.contains(&address)
         {
-            return Some("nobody answers for its address on this segment (ARP, NDP)".into());
+            return Some("the server does not respond to ARP or NDP on this segment".into());
         }
         if let Some(health) = self.health.as_ref().filter(|health| !health.is_well()) {
             let why = if health.is_held(now) { HELD_OUT } else { self.why.as_deref().unwrap_or(UNTRIED) };

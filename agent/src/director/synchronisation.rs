@@ -68,8 +68,8 @@ impl Synchronisation {
         let foreign = running.iter().find(|daemon| !own || !daemons(wanted).contains(daemon));
         if let Some(daemon) = foreign {
             return Err(failed!(
-                "the kernel's IPVS has a synchronisation daemon already, which onemac did not start: stop it with `{}`, \
-                 and what starts it (keepalived's `lvs_sync_daemon`, ipvsadm.service)",
+                "an IPVS sync daemon that onemac did not start is already running; stop it with `{}` and disable whatever \
+                 starts it (keepalived's `lvs_sync_daemon` or ipvsadm.service)",
                 stopping(daemon)
             ));
         }

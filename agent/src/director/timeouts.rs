@@ -58,8 +58,7 @@ impl Kept {
         }
         if shared {
             return Err(Failure::failed(
-                "the kernel's IPVS has virtual services that onemac did not make, and one set of timeouts for all; \
-                 `ipvsadm -Ln` shows them",
+                "IPVS timeouts apply to the whole host, and other programs have virtual services here (see `ipvsadm -Ln`)",
             ));
         }
         self.0.value = Some(Change { from, to });

@@ -9,8 +9,9 @@ use super::astray::Astray;
 use super::changes::Changes;
 use super::forwards::Hosts;
 use super::pool::{self, Server};
+use crate::conditions::Unhealthy;
 use crate::events::{self, Kind, Level};
-use crate::messages::{Backend, Traffic, UNTRIED};
+use crate::messages::{Backend, Traffic};
 
 /// A message to the thread.
 pub enum Instruction {
@@ -47,14 +48,14 @@ impl HealthChange {
     /// The event for operators about these servers.
     pub fn into_event(self) -> events::News {
         let HealthChange { service, ill, servers } = self;
-        let which = if servers.len() == 1 { "real server" } else { "real servers" };
+        let (which, are) = if servers.len() == 1 { ("real server", "is") } else { ("real servers", "are") };
         let with_reason = |(server, why): &(String, Option<String>)| match why {
-            Some(why) => format!("{server} ({why})"),
+            Some(why) => format!("{server} ({})", Unhealthy::decode(why)),
             None => server.clone(),
         };
         let text = format!(
-            "{which} of {service} {}: {}",
-            if ill { "ill" } else { "well again" },
+            "{which} of service {service} {are} {}: {}",
+            if ill { "unhealthy" } else { "healthy again" },
             servers.iter().map(with_reason).collect::<Vec<_>>().join(", ")
         );
         match ill {
@@ -84,6 +85,6 @@ impl Servers {
     pub fn is_ill(&self, server: &Server, usual: Option<u16>) -> bool {
         let (address, port) = (pool::print(server.address, None), server.port.or(usual));
         let mut known = self.listed.iter().filter(|b| b.address == address && b.port == port);
-        known.any(|b| b.why.as_deref().is_some_and(|why| why != UNTRIED))
+        known.any(|b| b.why.as_deref().is_some_and(|why| Unhealthy::decode(why).is_fault()))
     }
 }

@@ -83,8 +83,8 @@ pub fn start(
 ) -> Result<(UnboundedSender<Instruction>, Receiver<Update>)> {
     let runtime = crate::runtime::runtime()?;
     let seed = u64::from_le_bytes(random::bytes()?);
-    let (runner, outcomes) =
-        Runner::start(Vec::new(), seed, clock::now).map_err(cannot!("start the checks of real servers"))?;
+    let (runner, outcomes) = Runner::start(Vec::new(), seed, clock::now)
+        .map_err(cannot!("start the real server health checks"))?;
     let watch = {
         let _inside = runtime.enter();
         Watch::open(saved.neighbours())?
@@ -113,7 +113,7 @@ pub fn start(
     let (updates, told) = channel(UPDATES);
     let serve = move || {
         if let Err(error) = onemac_checks::take_ordinary_priority() {
-            tracing::warn!("the thread that looks after real servers keeps its real-time priority: {error}");
+            tracing::warn!("cannot lower the priority of the real server monitoring thread: {error}");
         }
         runtime.block_on(worker.serve(ordered, outcomes, updates));
     };
@@ -158,7 +158,7 @@ impl Worker {
                         let others = std::iter::from_fn(|| outcomes.try_recv().ok());
                         [outcome].into_iter().chain(others).for_each(|outcome| self.judge.take(outcome));
                     }
-                    None => return tracing::error!("the thread of the health checks has ended: real servers are not checked"),
+                    None => return tracing::error!("the health check thread exited; real servers are no longer being checked"),
                 },
                 Some((found, at, worked)) = found.recv() => {
                     self.judge.meters.take(at, &found.traffic);
@@ -252,7 +252,7 @@ impl Worker {
         }
         match ipvs::Wanted::new(self.judged.virtual_services.clone(), self.general.clone()).await {
             Ok(wanted) => self.wanted = wanted,
-            Err(error) => tracing::warn!("{error}: the kernel's IPVS goes on as before"),
+            Err(error) => tracing::warn!("{error}; the existing IPVS table stays in effect"),
         }
         true
     }
@@ -324,7 +324,7 @@ impl Worker {
                 rules.keep_clients(&forward, &clients)
             };
             if let Err(error) = keep() {
-                tracing::debug!("cannot remember another director's connections: {error}");
+                tracing::debug!("cannot import another director's connections: {error}");
             }
         });
     }
@@ -343,10 +343,10 @@ impl Worker {
         tokio::task::spawn_blocking(move || {
             let (began, worked) = (clock::now(), clock::worked());
             if let Err(error) = connections::leave_ill_servers(&services, &vips, (&ill, &gone)) {
-                tracing::debug!("cannot let the clients of ill servers go: {error}");
+                tracing::debug!("cannot move clients off unhealthy real servers: {error}");
             }
             let failed = |error: &dyn Display| {
-                tracing::debug!("cannot count the connections of real servers: {error}");
+                tracing::debug!("cannot count the connections to real servers: {error}");
             };
             let coming = services.iter().filter_map(|(service, servers)| forwards::coming(service, servers));
             let slots =

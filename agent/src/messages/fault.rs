@@ -1,6 +1,8 @@
-//! Faults with advice, as the status has them.
+//! Warnings in the form that the status has them.
 
 use serde::{Deserialize, Serialize};
+
+use crate::conditions::{Code, codes};
 
 /// Subject of a fault that many services, hosts or real servers can have at once. Readers tell such faults in one sentence
 /// ([`crate::troubles`]).
@@ -12,7 +14,7 @@ pub struct About {
     /// Host or real server, if the fault is there alone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on: Option<String>,
-    /// State of it, after "is" or "are": `ill`, `gone`.
+    /// State of the subject: `ill`, `gone` or `served by no host`.
     pub state: String,
     /// Reason, as a check gave it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -40,57 +42,64 @@ impl About {
     }
 }
 
-/// Fault in the cluster.
+/// An entry of `problems` in the status: a condition of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
+    /// Stable code (see `onemac explain`); empty if the agent is of a release without codes.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub code: String,
     pub what: String,
     /// Advice for the operator.
     pub advice: String,
-    /// Word for faults of this kind; empty for rare ones.
+    /// Older, coarser classification; empty for rare problems.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub kind: String,
-    /// Whether clients get no answer, or two, while this lasts.
+    /// Whether clients get no reply, or two, while this lasts.
     #[serde(default, skip_serializing_if = "is_false")]
     pub urgent: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub about: Option<About>,
 }
 
+/// An entry of `warnings` or `notes` in the status. It has the fields of [`Problem`], but calls the advice `do`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Warning {
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub code: String,
     pub what: String,
-    /// Advice for the operator.
     #[serde(rename = "do")]
     pub advice: String,
-    /// Word for faults of this kind; empty for rare ones.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub kind: String,
-    /// Whether clients get no answer, or two, while this lasts.
     #[serde(default, skip_serializing_if = "is_false")]
     pub urgent: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub about: Option<About>,
+    /// Services whose clients a firewall on this host drops.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub blocked_services: Vec<String>,
 }
 
 impl Problem {
+    /// Creates a problem with the code `other`. Use [`kind`](Self::kind) or [`code`](Self::code) to classify it.
     pub fn new(what: impl Into<String>, advice: impl Into<String>) -> Self {
-        let (what, advice) = (what.into(), advice.into());
-        Problem { what, advice, kind: String::new(), urgent: false, about: None }
+        let (code, what, advice) = (codes::host::OTHER.id.into(), what.into(), advice.into());
+        Problem { code, what, advice, kind: String::new(), urgent: false, about: None }
     }
 
-    /// The same fault, with a word for its kind.
+    /// Sets the kind, and the code that belongs to it unless a code has been set.
     pub fn kind(self, kind: &str) -> Self {
-        Problem { kind: kind.into(), ..self }
+        let classified =
+            if self.code == codes::host::OTHER.id { self.code(Code::of_kind(kind)) } else { self };
+        Problem { kind: kind.into(), ..classified }
     }
 
-    /// The same fault, urgent if this holds.
+    pub fn code(self, code: &Code) -> Self {
+        Problem { code: code.id.into(), ..self }
+    }
+
     pub fn urgent_if(self, urgent: bool) -> Self {
         Problem { urgent, ..self }
-    }
-
-    /// The same fault, with its subject, whose state is its kind.
-    pub fn about(self, about: About) -> Self {
-        Problem { kind: about.state.clone(), about: Some(about), ..self }
     }
 }
 
@@ -98,11 +107,15 @@ impl Warning {
     pub fn new(what: impl Into<String>, advice: impl Into<String>) -> Self {
         Problem::new(what, advice).into()
     }
+
+    pub fn code(self, code: &Code) -> Self {
+        Warning { code: code.id.into(), ..self }
+    }
 }
 
 impl From<Problem> for Warning {
-    fn from(Problem { what, advice, kind, urgent, about }: Problem) -> Self {
-        Warning { what, advice, kind, urgent, about }
+    fn from(Problem { code, what, advice, kind, urgent, about }: Problem) -> Self {
+        Warning { code, what, advice, kind, urgent, about, blocked_services: Vec::new() }
     }
 }
 

@@ -84,10 +84,10 @@ impl Deliveries {
         warnings.raise(
             ON_EVENT,
             format!(
-                "the command of `on_event` fails: {why}; {} events were not delivered so far",
+                "the `on_event` command is failing: {why}; {} events have not been delivered",
                 self.undelivered
             ),
-            "run it by hand with an event of `onemac events --json` on its standard input",
+            "test the command by hand, with a line from `onemac events --json` on its standard input",
         );
     }
 

@@ -48,7 +48,7 @@ pub async fn serve(listen: SocketAddr, vips: &[IpAddr], source: Source, tell: im
                 tokio::time::sleep(REST).await;
                 continue;
             }
-            Err(error) => tell(Err(format!("cannot listen at {listen}: {error}"))),
+            Err(error) => tell(Err(format!("cannot listen on {listen}: {error}"))),
         }
         tokio::time::sleep(RETRY).await;
     };
@@ -94,8 +94,10 @@ async fn answer(stream: TcpStream, source: Source) -> hyper::Result<()> {
 
 async fn respond(request: &Request<Incoming>, source: &Source) -> Response<Full<Bytes>> {
     if ![Method::GET, Method::HEAD].contains(request.method()) {
-        let mut refusal =
-            plain(StatusCode::METHOD_NOT_ALLOWED, "nothing can be changed here; see `onemac --help`\n");
+        let mut refusal = plain(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "this endpoint is read-only; use the `onemac` command to make changes\n",
+        );
         refusal.headers_mut().insert(ALLOW, hyper::header::HeaderValue::from_static("GET, HEAD"));
         return refusal;
     }
@@ -109,13 +111,13 @@ async fn respond(request: &Request<Incoming>, source: &Source) -> Response<Full<
         "/status.json" => source.status().await.and_then(|status| json(&*status)),
         "/events.json" => source.events().await.and_then(|events| json(&*events)),
         _ => {
-            let known = "here are /, /metrics, /status.json, /events.json\n";
+            let known = "not found; available paths: /, /metrics, /status.json, /events.json\n";
             return plain(StatusCode::NOT_FOUND, known);
         }
     };
     match answered {
         Ok((media_type, body)) => response(StatusCode::OK, media_type, body),
-        Err(why) => plain(StatusCode::SERVICE_UNAVAILABLE, format!("the agent does not answer: {why}\n")),
+        Err(why) => plain(StatusCode::SERVICE_UNAVAILABLE, format!("the agent is not responding: {why}\n")),
     }
 }
 

@@ -97,8 +97,9 @@ impl Observers {
                 Told::Event(delivery) => self.deliveries.count(delivery),
                 Told::Listening(listens) => warnings.set(
                     WARNING,
-                    listens.err().map(|why| format!("nobody can read metrics or the page: {why}")),
-                    "see `metrics` in the definition and `ss -ltnp`; the agent tries again every five seconds",
+                    listens.err().map(|why| format!("metrics and the status page are unavailable: {why}")),
+                    "check `metrics.listen` in the configuration, and use `ss -ltnp` to see whether the port is taken; \
+                     the agent retries every five seconds",
                 ),
             }
         }

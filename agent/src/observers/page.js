@@ -13,7 +13,7 @@ async function refresh() {
       heard = Date.now();
       silence.hidden = true;
     } catch {
-      silence.textContent = `No answer from this host's agent for ${Math.round((Date.now() - heard) / 1000)} s. What you see is old.`;
+      silence.textContent = `The agent has not responded for ${Math.round((Date.now() - heard) / 1000)} s. This page is out of date.`;
       silence.hidden = false;
     }
   }

@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 use std::f64::consts::TAU;
 use std::fmt::{self, Display, Formatter, Write};
 
+use crate::conditions::host_state;
 use crate::events::{Event, Level};
 use crate::messages::{Host, Service, Status};
-use crate::names::some;
+use crate::names::{counted, some};
 use crate::traffic::Rates;
 use crate::troubles::{Trouble, troubles};
 
@@ -68,21 +69,21 @@ pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
 <main>
 <header>
 <h1>{cluster}</h1>
-<p>{vips} <span class="mac">at {mac}</span></p>
+<p>{vips} <span class="mac">MAC {mac}</span></p>
 </header>
 {verdict}{problems}
-<section class="rings" aria-label="Who serves">
+<section class="rings" aria-label="Share of clients per host">
 {rings}</section>
 <section>
 <h2>Hosts</h2>
 <div class="wide"><table>
-<thead><tr><th>Host<th>State<th>Heard<th>Share<th>Services</thead>
+<thead><tr><th>Host<th>State<th>Last seen<th>Share<th>Services</thead>
 <tbody>
 {hosts}</tbody>
 </table></div>
 </section>
 <section>
-<h2>This host, {host}</h2>
+<h2>This host: {host}</h2>
 <dl>
 {here}</dl>
 </section>
@@ -112,19 +113,18 @@ pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
 fn verdict(s: &Status, troubles: usize) -> String {
     let alive = s.hosts.iter().filter(|h| h.alive).count();
     let (class, mark, word) = match troubles {
-        0 => ("well", "✓", "All is well".to_owned()),
-        1 => ("ill", "!", "One thing needs you".to_owned()),
-        n => ("ill", "!", format!("{n} things need you")),
+        0 => ("well", "✓", "No warnings".to_owned()),
+        n => ("ill", "!", counted(n as u64, "warning")),
     };
     let heard = match s.hosts.len() {
-        all if alive <= 1 && all > 1 => format!("{} hears no other host", Text(&s.host)),
-        all => format!("{alive} of {all} hosts are alive"),
+        all if alive <= 1 && all > 1 => format!("{} cannot reach any other host", Text(&s.host)),
+        all => format!("{alive} of {all} hosts are up"),
     };
     format!(r#"<p class="verdict {class}"><b>{mark}</b> {word}. {heard}.</p>"#)
 }
 
 fn problem(trouble: &Trouble) -> String {
-    let what: String = trouble.what.iter().map(|what| format!("<b>{}</b>", Text(what))).collect();
+    let what: String = trouble.lines().map(|what| format!("<b>{}</b>", Text(what))).collect();
     format!(r#"<div class="problem">{what}<p>{}</p></div>"#, Text(&trouble.remedy))
 }
 
@@ -168,7 +168,7 @@ fn ring(s: &Status, service: &Service) -> String {
     if from < all {
         told.push(match &*service.mode {
             "off" => "off".into(),
-            _ => format!("nobody {:.0} %", (all - from) * 100.0 / all),
+            _ => format!("not served {:.0} %", (all - from) * 100.0 / all),
         });
     }
     let moves = match service.unsettled {
@@ -180,8 +180,8 @@ fn ring(s: &Status, service: &Service) -> String {
             && h.services.get(&service.name).is_none_or(|standing| standing.healthy)
     };
     let nobody = match from {
-        0.0 => r#"<tspan x="0" dy="15">nobody</tspan>"#,
-        _ if !s.hosts.iter().any(answers) => r#"<tspan class="ill" x="0" dy="15">ill everywhere</tspan>"#,
+        0.0 => r#"<tspan x="0" dy="15">not served</tspan>"#,
+        _ if !s.hosts.iter().any(answers) => r#"<tspan class="ill" x="0" dy="15">no healthy host</tspan>"#,
         _ => "",
     };
     format!(
@@ -216,7 +216,7 @@ fn row(s: &Status, i: usize, h: &Host) -> String {
     // The reasons of illnesses stand above the table.
     let mut reasons: BTreeMap<(bool, &str), Vec<&String>> = BTreeMap::new();
     for (service, standing) in h.services.iter().filter(|_| h.alive) {
-        let why = standing.why.as_deref().map(|why| if standing.healthy { why } else { "ill" });
+        let why = standing.why.as_deref().map(|why| if standing.healthy { why } else { "unhealthy" });
         reasons.entry((standing.healthy, why.unwrap_or_default())).or_default().push(service);
     }
     let mut services: Vec<String> = Vec::new();
@@ -225,11 +225,13 @@ fn row(s: &Status, i: usize, h: &Host) -> String {
         services.push(format!("<span{class}>{}: {}</span>", Text(some(names)), Text(why)));
     }
     if h.blind {
-        services.push(r#"<span class="ill">clients do not reach it</span>"#.into());
+        services.push(r#"<span class="ill">receives no VIP traffic</span>"#.into());
     }
     if h.connections > 0 {
-        services
-            .push(format!("{} connections left on {} slices that have moved on", h.connections, h.moving));
+        services.push(format!(
+            "{} connections left on {} slices that it has handed over",
+            h.connections, h.moving
+        ));
     }
     if services.is_empty() {
         services.push(if h.alive { "✓ all" } else { "–" }.into());
@@ -240,7 +242,7 @@ fn row(s: &Status, i: usize, h: &Host) -> String {
         Text(&h.state),
         i % COLOURS,
         Text(&h.name),
-        Text(&h.state),
+        Text(host_state(&h.state)),
         services.join("<br>"),
     )
 }
@@ -253,13 +255,15 @@ fn here(s: &Status, rates: Option<Rates>) -> String {
         (Some(id), false) => format!("{id}, not agreed for {:.1} s", s.view.disagreed_ms as f64 / 1000.0),
     };
     let lapses = s.counters.leases_lapsed;
-    let mut items =
-        vec![("Lease", format!("{} ms left, {lapses} lapsed since the start", s.lease_ms)), ("View", view)];
+    let mut items = vec![
+        ("Lease", format!("{} ms remaining; expired {lapses} times since the agent started", s.lease_ms)),
+        ("Membership view", view),
+    ];
     if let Some(rates) = rates {
         items.push(("Traffic", format!("{}: {rates}", s.device)));
     }
     if let Some(table) = s.conntrack {
-        items.push(("Connections", format!("{} of {} in conntrack", table.count, table.max)));
+        items.push(("Connections", format!("{} of {} conntrack entries in use", table.count, table.max)));
     }
     let up = crate::clock::unix_ns() / 1_000_000_000;
     items.push((
@@ -287,7 +291,7 @@ fn list(events: &[Event]) -> String {
         )
     };
     match events.is_empty() {
-        true => "<li>Nothing yet.\n".into(),
+        true => "<li>No events yet.\n".into(),
         false => events.iter().rev().take(EVENTS).map(item).collect(),
     }
 }
@@ -317,7 +321,7 @@ mod tests {
     use crate::messages::{Warning, example};
 
     #[test]
-    fn nothing_that_others_wrote_becomes_markup() {
+    fn untrusted_text_is_escaped() {
         let evil = "<script>alert('1')</script>\"&";
         let mut status = example();
         status.cluster = evil.into();
@@ -348,10 +352,10 @@ mod tests {
     }
 
     #[test]
-    fn the_ring_says_in_words_who_serves() {
+    fn ring_has_an_accessible_label() {
         let mut status = example();
         assert!(html(&status, None, &[]).contains(r#"aria-label="dns: a 50 %, b 50 %""#));
         status.hosts[1].slices.clear();
-        assert!(html(&status, None, &[]).contains(r#"aria-label="dns: a 50 %, nobody 50 %""#));
+        assert!(html(&status, None, &[]).contains(r#"aria-label="dns: a 50 %, not served 50 %""#));
     }
 }

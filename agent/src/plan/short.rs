@@ -12,12 +12,12 @@ impl Plan {
         let slices = self.services.iter().map(|(name, owned)| format!("{name} {}", owned.len()));
         let slices = some(&slices.collect::<Vec<_>>());
         let (cluster, host, alive) = (&self.cluster, &self.host, some(&self.alive));
-        let mut text = format!("cluster    {cluster}, host {host}, with {alive} alive\n");
+        let mut text = format!("cluster    {cluster}, host {host}, assuming these hosts are up: {alive}\n");
         let mut row = |head: &str, what: &str| {
             let _ = writeln!(text, "{head:9}  {what}");
         };
-        row("slices", &format!("{slices}, of {}", self.slices));
-        row("device", &device(&self.link));
+        row("slices", &format!("{slices} (out of {})", self.slices));
+        row("interface", &device(&self.link));
         row("", &some(&self.link.addresses));
         if let Some(gateway) = &self.gateway {
             row("gateway", &device(gateway));
@@ -26,8 +26,11 @@ impl Plan {
         for (number, (service, by)) in self.forwarded_by.iter().enumerate() {
             row(if number == 0 { "forwarded" } else { "" }, &format!("{service}: {by}"));
         }
-        let _ =
-            writeln!(text, "\nrules      in tables named {}; those of others are not touched", names().table);
+        let _ = writeln!(
+            text,
+            "\nrules      in nftables tables named {}; other tables are not changed",
+            names().table
+        );
         let width = self.hooks.iter().map(|hook| hook.place.len()).max().unwrap_or(0);
         for hook in &self.hooks {
             let _ = writeln!(text, "  {:width$}  {}", hook.place, hook.purpose);
@@ -40,7 +43,7 @@ impl Plan {
                 .any(|it| name.contains(&format!(".{}.", it.name)))
         };
         let (own, others): (Vec<_>, Vec<_>) = self.sysctls.iter().partition(|setting| made(&setting.name));
-        let _ = writeln!(text, "\nsettings   {} of the agent's own devices, and these:", own.len());
+        let _ = writeln!(text, "\nsysctls    {} on onemac's own interfaces, plus:", own.len());
         for setting in others {
             let _ = writeln!(text, "  {} = {}", setting.name, setting.value);
         }
@@ -49,7 +52,7 @@ impl Plan {
 }
 
 fn device(link: &Link) -> String {
-    format!("{}, a {} on {}, with the MAC address {}", link.name, link.kind, link.on, link.mac)
+    format!("{} ({} on {}), MAC address {}", link.name, link.kind, link.on, link.mac)
 }
 
 #[cfg(test)]
@@ -68,7 +71,7 @@ mod tests {
             plan::plan(&definition, host, alive, setup::wanted(&definition, host, &secrets)).to_short_text();
         assert!(text.lines().count() < 24, "{text}");
         for words in [
-            "default 256, dns 256, web 256, of 1024",
+            "default 256, dns 256, web 256 (out of 1024)",
             "192.0.2.53/32",
             "ingress of eth0",
             "eth0.arp_ignore = 1",

@@ -44,8 +44,8 @@ async fn carry_out(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<Str
     let links = Links::open()?;
     if let Some(device) = crate::instance::devices().first() {
         return Err(failed!(
-            "this machine has the device {device}, so an agent runs or ran here: a host of the cluster needs none of \
-             this (`onemac clean` removes what a dead agent left)"
+            "interface {device} exists, so an onemac agent is running or has run on this machine; cluster hosts do not \
+             need `onemac realserver` (use `onemac clean` to remove what a crashed agent left behind)"
         ));
     }
     refuse_foreign(&links, plan).await?;
@@ -83,8 +83,8 @@ async fn refuse_foreign(links: &Links, plan: &Plan) -> Result<()> {
         // Another service may need the address on the other one of the two.
         if device != LOOPBACK && !device.starts_with("onemac-") && plan.steps.iter().any(|s| is_wanted(&s)) {
             return Err(failed!(
-                "the shared address {address} is on this machine's device {device}, which answers for it alone: \
-                 ip address del {address} dev {device}"
+                "VIP {address} is configured on {device}, so this machine would answer ARP for it; remove it with `ip \
+                 address del {address} dev {device}`"
             ));
         }
     }
@@ -103,7 +103,7 @@ async fn make(
         let is_other = |made: &Step| matches!(made, Step::Tunnel { name: its, local: at, .. } if its == name && at != local);
         if let Some((other, _)) = record.value.iter().find(|(_, steps)| steps.iter().any(is_other)) {
             return Err(failed!(
-                "{name} is the end of tunnels to another address, for the service {other}: apply or clean that one first"
+                "tunnel {name} already has a different local address for service {other}; apply or clean that service first"
             ));
         }
     }
@@ -162,7 +162,7 @@ async fn take_back(service: &str, run_dir: &Path) -> Result<Vec<String>> {
     record.save()?;
     if record.value.is_empty() {
         let mut sysctls = sysctl::Changed::load(&dir, &Warnings::default())?;
-        removed.extend(sysctls.paths().iter().map(|path| format!("{path} is as before")));
+        removed.extend(sysctls.paths().iter().map(|path| format!("restored {path}")));
         sysctls.restore()?;
     }
     Ok(removed)

@@ -87,13 +87,14 @@ pub fn plan(
 ) -> Result<Plan> {
     let (names, name) = (setup::services(definition), service);
     if !names.iter().any(|known| known == name) {
-        return Err(usage!("no service `{name}` in the definition; its services are {}", names.join(", ")));
+        return Err(usage!(
+            "unknown service `{name}`; the services in the configuration are {}",
+            names.join(", ")
+        ));
     }
     let forwarded = definition.service(name).and_then(|service| Some((service, service.backends.as_ref()?)));
     let Some((service, backends)) = forwarded else {
-        return Err(usage!(
-            "the service `{name}` has no `backends`: the cluster's hosts serve it themselves"
-        ));
+        return Err(usage!("service `{name}` has no `backends`; the cluster hosts serve it directly"));
     };
     let vips = if service.vips.is_empty() { &definition.vips } else { &service.vips };
     let is_here =
@@ -102,10 +103,11 @@ pub fn plan(
         machines(backends).filter(|(address, _)| is_here(address)).collect();
     if here.is_empty() {
         let all = machines(backends).map(|(address, _)| address.to_string());
-        let who = named.map_or("no address of this machine is".into(), |named| format!("{named} is not"));
+        let who =
+            named.map_or("none of this machine's addresses is".into(), |named| format!("{named} is not"));
         return Err(usage!(
-            "{who} among the real servers of `{name}`: {} (`onemac realserver plan --server` \
-             shows what one of them needs)",
+            "{who} among the real servers of `{name}`: {} (use `onemac realserver plan --server` to see the setup for one \
+             of them)",
             all.collect::<Vec<_>>().join(", ")
         ));
     }
@@ -129,12 +131,12 @@ pub fn plan(
         }
         Method::Nat => match &backends.gateway {
             _ if backends.snat => Ok(nothing(format!(
-                "{name}: nothing to do: with `snat` answers go to the director like any other packet"
+                "{name}: nothing to do; with `snat`, replies return to the director without special routing"
             ))),
             Some(gateway) => way_back(service, gateway.address, &here),
             None => Ok(nothing(format!(
-                "{name}: nothing to do here, but answers must pass a director: name a `gateway` in the definition, or set \
-                 `snat: true`"
+                "{name}: nothing to do on this machine, but replies must return through a director; set `gateway` or \
+                 `snat: true` in the configuration"
             ))),
         },
     }
@@ -166,9 +168,7 @@ fn nothing(about: String) -> Plan {
 /// addresses do not matter.
 fn direct(name: &str, vips: &[IpAddr]) -> Plan {
     Plan {
-        about: format!(
-            "{name}: this machine takes packets for the shared addresses and answers clients itself"
-        ),
+        about: format!("{name}: this machine accepts packets for the VIPs and replies directly to clients"),
         settings: silent_in_arp(vips),
         steps: vips.iter().map(|vip| Step::address(*vip, LOOPBACK)).collect(),
         tunnels: Vec::new(),
@@ -216,8 +216,8 @@ fn tunnel(
                 "rp_filter",
                 2,
                 &[2],
-                "packets come out of the tunnel, and the way to their clients is another: the strict check would drop \
-                 them; 2 overrides a strict setting for all devices",
+                "strict reverse path filtering would drop packets that arrive through the tunnel; 2 (loose) also \
+                 overrides a strict `all` setting",
             )
         }));
     }
@@ -229,12 +229,12 @@ fn tunnel(
         .collect();
     let by_hand = match wrapped {
         // GUE is unwrapped to IP in IP.
-        Tunnel::Gue { port } => format!("; besides, by hand: modprobe fou && ip fou add port {port} gue"),
+        Tunnel::Gue { port } => format!("; also run manually: modprobe fou && ip fou add port {port} gue"),
         Tunnel::Ipip | Tunnel::Gre => String::new(),
     };
     Plan {
         about: format!(
-            "{name}: this machine unwraps packets for the shared addresses and answers clients itself{by_hand}"
+            "{name}: this machine decapsulates packets for the VIPs and replies directly to clients{by_hand}"
         ),
         tunnels,
         settings,
@@ -254,15 +254,14 @@ fn silent_in_arp(vips: &[IpAddr]) -> Vec<Sysctl> {
             "arp_ignore",
             1,
             &[1, 2, 8],
-            "who asks for a shared address must find the directors: answer only for addresses of the device that was asked",
+            "only the directors may answer ARP for a VIP, so reply only for addresses of the receiving interface",
         ),
         setting(
             "all",
             "arp_announce",
             2,
             &[2],
-            "an answer to a client must not make this machine ask for its router in the shared address's name, from which the \
-             router would learn a wrong MAC address",
+            "never use a VIP as the source of an ARP request, or the router would learn this machine's MAC address for it",
         ),
     ]
 }
@@ -281,7 +280,7 @@ fn deaf_to_groups(vips: &[IpAddr], devices: &BTreeSet<&str>) -> Vec<Sysctl> {
         or_more: false,
         combined_with: None,
         optional: false,
-        reason: "clients' frames go to a group address and may come here too: only what a director sends is to be answered",
+        reason: "client traffic is sent to a multicast MAC and may also arrive here; accept only what a director forwards",
     };
     v4.into_iter().chain(v6).map(deaf).collect()
 }
@@ -328,13 +327,13 @@ fn way_back(service: &Service, gateway: IpAddr, here: &[(IpAddr, Option<u16>)]) 
     }
     if steps.len() == 2 {
         return Err(usage!(
-            "the gateway {gateway} of `{}` is of another version of IP than this machine's address",
+            "gateway {gateway} of `{}` is of a different IP version from this machine's address",
             service.name
         ));
     }
     Ok(Plan {
         about: format!(
-            "{}: answers go back by the gateway that the directors share; all else goes as before",
+            "{}: replies are routed through the directors' shared gateway; other traffic is not affected",
             service.name
         ),
         steps,

@@ -58,7 +58,7 @@ impl Links {
             }
             Step::Address { address, device } => {
                 let there = self.by_name(device).await?;
-                let there = there.ok_or_else(|| failed!("this machine has no device {device}"))?;
+                let there = there.ok_or_else(|| failed!("this machine has no interface {device}"))?;
                 return self.add_address(device, there.index, *address).await;
             }
             Step::Gateway(gateway) => self.handle().route().add(way_back(*gateway)).replace().execute().await,
@@ -69,7 +69,7 @@ impl Links {
                 let networks = routes.into_iter().filter(|route| is_network(route, *of, main));
                 let Some(network) = networks.max_by_key(|route| route.header.destination_prefix_length)
                 else {
-                    return Err(failed!("{of} is on no network of this machine: see ip route"));
+                    return Err(failed!("{of} is not on a directly connected network; check `ip route`"));
                 };
                 self.handle().route().add(in_our_table(network)).replace().execute().await
             }
@@ -184,14 +184,16 @@ fn answers(step: &Step) -> RuleMessage {
 
 fn failure(step: &Step, error: &rtnetlink::Error) -> Failure {
     let advice = match (step, errno(error)) {
-        (Step::Tunnel { kind: Kind::Ipip, .. }, Errno::EOPNOTSUPP) => "the kernel needs ipip (modprobe ipip)",
+        (Step::Tunnel { kind: Kind::Ipip, .. }, Errno::EOPNOTSUPP) => {
+            "load the ipip kernel module (`modprobe ipip`)"
+        }
         (Step::Tunnel { .. }, Errno::EOPNOTSUPP) => {
-            "the kernel needs the module of such tunnels (modprobe sit, ip6_tunnel, ip_gre, ip6_gre)"
+            "load the kernel module for this tunnel type (sit, ip6_tunnel, ip_gre or ip6_gre)"
         }
         (Step::Gateway(_), Errno::ENETUNREACH | Errno::EHOSTUNREACH) => {
-            "the gateway must be on a network of this machine: see ip route"
+            "the gateway must be on a directly connected network; check `ip route`"
         }
-        _ => "see ip address, ip rule, ip route",
+        _ => "check `ip address`, `ip rule` and `ip route`",
     };
-    netlink_failure(&format!("carry out `{step}`"), error, advice)
+    netlink_failure(&format!("run `{step}`"), error, advice)
 }

@@ -264,7 +264,7 @@ fn a_host_that_was_taken_out_by_a_slip_stays_by_the_next_apply() -> Result<()> {
     let lab = serving(3)?;
     let (connections, file) = (crowd(&lab)?, lab.host(1).definition_path().display().to_string());
     lab.host(1).write_definition(&only(&lab, &["h1", "h2"]))?;
-    says(lab.host(1), 0, &["apply", &file], &["hosts that leave: h3", "is in force"])?;
+    says(lab.host(1), 0, &["apply", &file], &["hosts that leave: h3", "is active"])?;
     // Somebody has begun to edit the file of h2.
     lab.host(2).write_definition(&only(&lab, &["h2"]))?;
     lab.host(1).write_definition(lab.definition())?;
@@ -272,7 +272,7 @@ fn a_host_that_was_taken_out_by_a_slip_stays_by_the_next_apply() -> Result<()> {
         lab.host(1),
         0,
         &["apply", &file],
-        &["h3: ", "h2: an edit of the file was not in force", "is in force"],
+        &["h3: ", "h2: an edit of the file was not in force", "is active"],
     )?;
     lab.wait_settled()?;
     ensure!(owns(lab.host(3)) > 0);
@@ -289,7 +289,7 @@ fn a_drained_host_serves_when_the_others_die() -> Result<()> {
     let watch = ask(&lab)?;
     two.kill_agent();
     wait_for(&lab, "h1 to serve all", || Ok(owns(one) == 1024))?;
-    ensure!(problems(one)?.contains("because no other host does"), "{}", one.status()?);
+    ensure!(problems(one)?.contains("last-resort"), "{}", one.status()?);
     two.start_agent()?;
     wait_for(&lab, "h2 to take over", || Ok(owns(two) == 1024 && owns(one) == 0))?;
     ensure_served(watch, "a forgotten drain", GAP)
@@ -345,7 +345,7 @@ fn hosts_differ_in_their_own_keys() -> Result<()> {
     write(lab.host(1), own, 1)?;
     says(lab.host(1), 0, &["reload"], &["in force", "only metrics has changed"])?;
     let lives = lab.hosts().iter().map(Host::incarnation).collect::<Result<Vec<_>>>()?;
-    says(lab.host(1), 0, &["restart"], &["same incarnation"])?;
+    says(lab.host(1), 0, &["restart"], &["without interrupting traffic"])?;
     let heavier = || Ok(lab.hosts().iter().map(owns).eq([512, 256, 256]));
     for (host, own) in lab.hosts().iter().zip([own, own, ""]) {
         write(host, own, 2)?;

@@ -115,7 +115,7 @@ fn a_cluster_that_starts_waits_for_the_one_that_has_its_address() -> Result<()> 
         for host in new {
             let status = host.status()?;
             let waits = old.iter().any(|old| warns_of(&status, &old.mac()));
-            ensure!(waits && warns_of(&status, "waits as long as"), "{}", status["warnings"]);
+            ensure!(waits && warns_of(&status, "is already answering for the VIP"), "{}", status["warnings"]);
         }
         Ok(true)
     })?;
@@ -147,7 +147,9 @@ fn an_agent_that_stood_still_goes_on_waiting_for_the_one_that_has_its_address() 
     old.start_agent()?;
     lab.wait_until("the old one serves", PATIENCE, || Ok(owned_slices(&old.status()?)? > 0))?;
     new.start_agent()?;
-    lab.wait_until("the new one waits", PATIENCE, || Ok(warns_of(&new.status()?, "waits as long as")))?;
+    lab.wait_until("the new one waits", PATIENCE, || {
+        Ok(warns_of(&new.status()?, "is already answering for the VIP"))
+    })?;
     for _ in 0..3 {
         new.signal_agent(Signal::SIGSTOP)?;
         sleep(EVERY * 12);

@@ -17,7 +17,7 @@ fn a_definition_comes_into_force_on_all_hosts_or_on_none() -> Result<()> {
     let path = file.display().to_string();
     fs::write(&file, definition.to_string())?;
     let applied = lab.host(1).onemac(&["apply", &path])?;
-    ensure!(applied.code == 0 && applied.stdout.contains("is in force"), "{applied:?}");
+    ensure!(applied.code == 0 && applied.stdout.contains("is active"), "{applied:?}");
     ensure!(
         applied.stdout.starts_with("weights: h2 from 1 to 3\nclients that get another host: "),
         "{applied:?}"
@@ -51,7 +51,11 @@ fn a_definition_comes_into_force_on_all_hosts_or_on_none() -> Result<()> {
     fs::create_dir(&blocked)?;
     fs::write(&file, definition.to_string())?;
     let refused = lab.host(1).onemac(&["apply", &path])?;
-    ensure!(refused.code == 1 && refused.stderr.contains("h3 refuses it, so no host uses it"), "{refused:?}");
+    ensure!(
+        refused.code == 1
+            && refused.stderr.contains("h3 rejected the configuration, so it was not applied on any host"),
+        "{refused:?}"
+    );
     definition.hosts[1].weight = 3;
     for host in lab.hosts() {
         let there = fs::read_to_string(host.definition_path())?;
@@ -74,7 +78,7 @@ fn a_host_that_was_away_gets_the_definition_when_it_returns() -> Result<()> {
         definition.hosts[2].weight = weight;
         lab.host(1).write_definition(&definition)?;
         let applied = lab.host(1).onemac(&["apply", &lab.host(1).definition_path().display().to_string()])?;
-        ensure!(applied.code == 0 && applied.stdout.contains("h3: not there"), "{applied:?}");
+        ensure!(applied.code == 0 && applied.stdout.contains("not applied on h3"), "{applied:?}");
     }
     for host in &lab.hosts()[..2] {
         lab.wait_until("a restart", Duration::from_secs(30), || Ok(host.onemac(&["restart"])?.code == 0))?;
@@ -89,7 +93,7 @@ fn a_host_that_was_away_gets_the_definition_when_it_returns() -> Result<()> {
     ensure!(lab.host(3).stop_agent()?.success());
     lab.host(3).write_definition(lab.definition())?;
     lab.host(3).start_agent()?;
-    let waits = || Ok(lab.host(3).status()?["problems"].to_string().contains("(it differs in: hosts)"));
+    let waits = || Ok(lab.host(3).status()?["problems"].to_string().contains("(differing keys: hosts)"));
     lab.wait_until("h3 waits", Duration::from_secs(30), waits)?;
     std::thread::sleep(Duration::from_secs(1));
     ensure!(fs::read_to_string(lab.host(3).definition_path())? == lab.definition().to_string());

@@ -143,7 +143,7 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
     wait_healthy(&lab, &[1, 2], 5)?;
     let why =
         backends(&lab, 1)?.iter().filter_map(|b| b["why"].as_str().map(str::to_owned)).collect::<String>();
-    ensure!(why.contains("at the shared address"), "{why}");
+    ensure!(why.contains("connections to the VIP"), "{why}");
     servers[2].netns().ip(&held.replace("del", "add"))?;
     wait_healthy(&lab, &[1, 2], 6)?;
 
@@ -153,7 +153,7 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
         ensure!(drained.code == 0, "{drained:?}");
     }
     let refused = lab.host(1).onemac(&["backend", "add", &addr::VIP4.to_string()])?;
-    ensure!(refused.code == 2 && refused.stderr.contains("shared address"), "{refused:?}");
+    ensure!(refused.code == 2 && refused.stderr.contains("is a VIP"), "{refused:?}");
     lab.wait_until("both directors to know it", PATIENCE, || {
         let drained =
             |host| Ok::<_, anyhow::Error>(backends(&lab, host)?.iter().filter(|b| b["weight"] == 0).count());
@@ -191,7 +191,7 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
     }
 
     // A restarted agent continues with the last one's knowledge of the servers.
-    let ill = |host: usize| lab.host(host).agent_log(10_000).matches("web is ill on this host").count();
+    let ill = |host: usize| lab.host(host).agent_log(10_000).matches("web is unhealthy on this host").count();
     let before = ill(2);
     let restarted = lab.host(2).onemac(&["restart"])?;
     ensure!(restarted.code == 0, "{restarted:?}");
@@ -219,10 +219,7 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
     servers[1].start_web()?;
     lab.wait_until("a server that is well again", PATIENCE, || Ok(vip4_served(&lab)? == "s2"))?;
     let refused = lab.host(2).onemac(&["backend", "drain", &servers[1].v4().to_string()])?;
-    ensure!(
-        refused.code == 1 && refused.stderr.contains("last server of web that is healthy"),
-        "{refused:?}"
-    );
+    ensure!(refused.code == 1 && refused.stderr.contains("last healthy server of web"), "{refused:?}");
     Ok(())
 }
 
@@ -518,7 +515,7 @@ fn what_would_leave_clients_without_an_answer_is_told_before_the_start() -> Resu
     let file = lab.host(1).definition_path().display().to_string();
     let checked = Command::new(lab.host(1).program()?).args(["check", &file]).output()?;
     let notes = String::from_utf8_lossy(&checked.stderr);
-    ensure!(notes.contains(&format!("clients of {} get no answer", addr::VIP6)), "{notes}");
+    ensure!(notes.contains(&format!("clients of {} will get no reply", addr::VIP6)), "{notes}");
     let examined = lab.host(1).onemac(&["doctor", &file, "--host", "h1"])?;
     let misses_ipvs = examined.code == 1 && examined.stdout.contains("the kernel has no IPVS");
     ensure!(misses_ipvs != std::fs::exists("/proc/net/ip_vs")?, "{examined:?}");

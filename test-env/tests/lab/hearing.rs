@@ -20,9 +20,9 @@ const HEARTBEAT: f64 = 0.1;
 /// IEEE 802's second ethertype for local experiments, which no host here uses.
 const STRANGE: [u8; 2] = [0x88, 0xb6];
 
-const FRAMES: &str = "the service device has received frames";
-const RENEWED: &str = "the kernel has taken the renewal";
-const HEARTBEATS: &str = "a heartbeat has left";
+const FRAMES: &str = "the VIP interface received frames";
+const RENEWED: &str = "the kernel applied the lease renewal";
+const HEARTBEATS: &str = "heartbeat sent";
 
 /// An agent, and a recording of its core's inputs.
 struct Recorded<'a> {
@@ -155,8 +155,8 @@ fn a_host_that_hears_nothing_gives_its_share_up_and_says_so() -> Result<()> {
     })?;
     let lives = [lab.host(2).incarnation()?, lab.host(3).incarnation()?];
     let words = [
-        "! this host hears nothing: no frame of another machine has come in by eth0 for",
-        "-> check the cable, the switch port and the VLAN",
+        "! this host is not serving: eth0 has received no traffic from any other machine for",
+        "-> check the cable, switch port and VLAN",
     ];
     lab.wait_until("it says so", PATIENCE, || {
         let text = host.onemac(&["status"])?.stdout;

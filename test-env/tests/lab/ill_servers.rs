@@ -81,7 +81,7 @@ fn a_server_that_hangs_gets_no_new_clients() -> Result<()> {
     // The server's kernel still accepts connections.
     servers[1].hang_web(true)?;
     let why = wait_ill(&lab, &[&servers[1]], || visitors.iter_mut().try_for_each(|v| v.ask_all_but("s2")))?;
-    ensure!(!why.contains("shared address"), "the check has to tell: {why}");
+    ensure!(!why.contains("VIP"), "the check has to tell: {why}");
     wait_served_by(&lab, 80, &["s1", "s3"])?;
     wait_served_by(&lab, 8080, &["s1", "s3"])?;
     servers[1].hang_web(false)?;
@@ -125,7 +125,7 @@ fn a_server_whose_answers_do_not_pass_a_director_gets_no_clients() -> Result<()>
 
     servers[0].netns().ip("route replace default via 10.77.0.99")?;
     let why = wait_ill(&lab, &[&servers[0]], || Ok(()))?;
-    ensure!(why.contains("do not come back"), "{why}");
+    ensure!(why.contains("do not return through this director"), "{why}");
     let own = format!("http://{}/", servers[0].v4());
     ensure!(lab.host(1).netns().run("curl", &["-sSf", "--max-time", "20", &own])? == "s1");
     wait_served_by(&lab, 80, &["s2"])?;
@@ -186,11 +186,11 @@ fn with_keys(of_service: &str, of_backends: &str) -> Result<(Lab, Vec<RealServer
 #[ignore = "needs root"]
 fn operators_are_told_when_no_server_is_left() -> Result<()> {
     for (sorry, who) in
-        [("sorry: { address: 192.0.2.153 },", "the sorry server 192.0.2.153"), ("", "all of them")]
+        [("sorry: { address: 192.0.2.153 },", "the sorry server 192.0.2.153"), ("", "all servers")]
     {
         let (lab, mut servers) = with_keys("", sorry)?;
         servers[..2].iter_mut().try_for_each(RealServer::stop_web)?;
-        let told = format!("new clients go to {who}");
+        let told = format!("new connections go to {who}");
         for (command, code, words) in [
             (&["status", "--check"][..], Some(1), told.as_str()),
             (&["status"], None, &told),

@@ -107,7 +107,7 @@ fn keeps_its_lease_beside_large_rulesets() -> Result<()> {
     sleep(Duration::from_secs(1));
     let log = host.agent_log(1000);
     ensure!(!log.contains("installs the rules anew"), "{log}");
-    ensure!(!log.contains("so the kernel stopped accepting"), "{log}");
+    ensure!(!log.contains("the lease expired because"), "{log}");
     lab.wait_settled()?;
     ensure_served(&lab, "afterwards")
 }

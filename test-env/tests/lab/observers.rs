@@ -99,7 +99,7 @@ fn what_happens_is_told_once_to_everybody_who_asks() -> Result<()> {
     let gone = |events: &[Value]| events.iter().filter(|event| event["kind"] == "host_gone").count();
     ensure!((follower.count("host_gone", "h2"), gone(&after)) == (1, 1), "{after:?}");
     let text = here.onemac(&["events"])?.stdout;
-    ensure!(text.lines().any(|line| line.contains("! h2") && line.contains("h2 is gone")), "{text}");
+    ensure!(text.lines().any(|line| line.contains("! h2") && line.contains("h2 is down")), "{text}");
 
     // Both living hosts have called the command.
     lab.wait_until("the command to have got both", PATIENCE, || {
@@ -123,7 +123,9 @@ fn a_command_that_does_its_worst_harms_nothing_and_is_told_of() -> Result<()> {
     }
     let fails = |status: &Value| {
         let warnings = status["warnings"].as_array().into_iter().flatten();
-        warnings.filter_map(|w| w["what"].as_str()).any(|what| what.contains("`on_event` fails: wrote more"))
+        warnings
+            .filter_map(|w| w["what"].as_str())
+            .any(|what| what.contains("`on_event` command is failing: wrote more"))
     };
     lab.wait_until("a warning", PATIENCE, || Ok(fails(&here.status()?)))?;
     lab.wait_settled()?;
@@ -165,7 +167,7 @@ fn readers_get_metrics_and_the_page_and_delay_no_lease() -> Result<()> {
     let taken = other.netns().within(|| Ok(TcpListener::bind("0.0.0.0:9946")?))?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    let warns = |host: &Host| Ok(host.status()?["warnings"].to_string().contains("nobody can read metrics"));
+    let warns = |host: &Host| Ok(host.status()?["warnings"].to_string().contains("metrics-unavailable"));
     lab.wait_until("a warning", PATIENCE, || warns(other))?;
     drop(taken);
     lab.wait_until("metrics where the port was taken", PATIENCE, || {
@@ -188,7 +190,7 @@ fn readers_get_metrics_and_the_page_and_delay_no_lease() -> Result<()> {
         let page = get(lab.neighbour(), here.v4(), "/")?;
         let parts = [
             "<th scope=\"row\"><i class=\"c1\"></i>h2<td>● serving",
-            "All is well",
+            "No warnings",
             "default: h1 50 %, h2 50 %",
         ];
         Ok(parts.iter().all(|part| page.contains(part)))

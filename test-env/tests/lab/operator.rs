@@ -200,7 +200,7 @@ fn a_command_that_nobody_waits_for_is_not_carried_out() -> Result<()> {
     two.signal_agent(Signal::SIGSTOP)?;
     // One command comes from another host, which does not know yet, and one from the host itself.
     says(here, 1, &["weight", "h2", "7"], &["h2"])?;
-    says(two, 1, &["drain"], &["does not answer"])?;
+    says(two, 1, &["drain"], &["is not responding"])?;
     two.signal_agent(Signal::SIGCONT)?;
     lab.wait_settled()?;
     let status = two.status()?;
@@ -372,9 +372,9 @@ fn a_program_is_started_anew_in_the_same_life_or_not_at_all() -> Result<()> {
     lab.start_agents()?;
     lab.wait_settled()?;
     let before = host.status()?;
-    says(host, 0, &["restart"], &["h2", "same incarnation"])?;
+    says(host, 0, &["restart"], &["h2", "without interrupting traffic"])?;
     // A second restart follows at once: first the package restarts the agent, then the operator does.
-    says(host, 0, &["restart"], &["same incarnation"])?;
+    says(host, 0, &["restart"], &["without interrupting traffic"])?;
     lab.wait_settled()?;
     // An agent opens and closes some files all the time; only descriptors that each program leaves to the next would add up.
     let open = || -> Result<usize> {
@@ -383,7 +383,7 @@ fn a_program_is_started_anew_in_the_same_life_or_not_at_all() -> Result<()> {
     };
     let files = open()?;
     for _ in 0..5 {
-        says(host, 0, &["restart"], &["same incarnation"])?;
+        says(host, 0, &["restart"], &["without interrupting traffic"])?;
         lab.wait_settled()?;
     }
     ensure!(open()? < files + 5, "{files} open files became {}", open()?);
@@ -396,7 +396,7 @@ fn a_program_is_started_anew_in_the_same_life_or_not_at_all() -> Result<()> {
 
     // The agent could not start with this definition, so it continues unchanged.
     std::fs::write(host.definition_path(), "cluster: [")?;
-    says(host, 2, &["restart"], &["does not accept the definition", "goes on"])?;
+    says(host, 2, &["restart"], &["rejects the configuration", "keeps running"])?;
     ensure!(host.status()?["run"] == after["run"]);
     host.write_definition(lab.definition())?;
 
@@ -404,7 +404,7 @@ fn a_program_is_started_anew_in_the_same_life_or_not_at_all() -> Result<()> {
     let other_weight = lab.definition().to_string().replacen("weight: 1", "weight: 2", 1);
     ensure!(other_weight != lab.definition().to_string());
     std::fs::write(host.definition_path(), other_weight)?;
-    says(host, 2, &["restart"], &["not the definition in force", "onemac reload", "goes on"])?;
+    says(host, 2, &["restart"], &["not the definition in force", "onemac reload", "keeps running"])?;
     ensure!(host.status()?["run"] == after["run"]);
     host.write_definition(lab.definition())?;
 
@@ -414,7 +414,12 @@ fn a_program_is_started_anew_in_the_same_life_or_not_at_all() -> Result<()> {
     std::fs::write(&other, format!("{script} {} \"$@\"\n", program.display()))?;
     std::fs::set_permissions(&other, PermissionsExt::from_mode(0o755))?;
     host.install_program(&other)?;
-    says(host, 1, &["restart"], &["onemac 99.0.0 (protocol 99)", "systemctl restart onemac", "goes on"])?;
+    says(
+        host,
+        1,
+        &["restart"],
+        &["onemac 99.0.0 (protocol 99)", "systemctl restart onemac", "keeps running"],
+    )?;
     host.install_program(&program)?;
     ensure!(host.status()?["run"] == after["run"]);
 
@@ -466,7 +471,7 @@ fn every_host_restarts_under_majority() -> Result<()> {
         // A peer counts after it has acknowledged for an expiry.
         std::thread::sleep(Duration::from_secs(5));
         let before = host.status()?;
-        says(host, 0, &["restart"], &[&host.name(), "same incarnation"])?;
+        says(host, 0, &["restart"], &[&host.name(), "without interrupting traffic"])?;
         lab.wait_settled()?;
         let after = host.status()?;
         ensure!(before["run"] != after["run"], "it was not started anew: {after}");

@@ -80,11 +80,7 @@ fn both_sides_serve_where_each_has_its_own_clients() -> Result<()> {
     asking.stop()?.ensure_never_twice("on h1's side")?;
     for host in lab.hosts() {
         let text = host.onemac(&["status"])?.stdout;
-        ensure!(
-            text.contains("the network between the hosts is split"),
-            "{} does not say so:\n{text}",
-            host.name()
-        );
+        ensure!(text.contains("the network is partitioned"), "{} does not say so:\n{text}", host.name());
     }
     lab.wait_served("on the router's side", &["h2", "h3"])?;
     near.udp()?.ensure_once("on h1's side")?;
@@ -134,18 +130,18 @@ fn a_leave_after_which_nobody_serves_says_so_before() -> Result<()> {
     plan.definition.more = "partition: majority\n".to_owned();
     let lab = Lab::start(&plan)?;
     let (first, second) = (lab.host(1), lab.host(2));
-    let says = "if h1 leaves, nobody serves";
+    let says = "stopping h1 would cause an outage";
     let status = first.status()?;
     ensure!(status["notes"][0]["what"].as_str().is_some_and(|what| what.starts_with(says)), "{status}");
     ensure!(status["warnings"].as_array().is_some_and(Vec::is_empty), "a note is no warning: {status}");
     let text = first.onemac(&["status"])?.stdout;
     ensure!(text.contains(&format!("note: {says}")) && text.contains("-> add a host"), "{text}");
     let other = second.status()?;
-    ensure!(!other["notes"].to_string().contains("nobody serves"), "h1 alone may serve: {other}");
+    ensure!(!other["notes"].to_string().contains("leaving-loses-quorum"), "h1 alone may serve: {other}");
 
     first.stop_agent()?;
     let log = first.agent_log(1000);
-    let (warned, left) = (log.find(says), log.find("this host leaves: it hands its slices over"));
+    let (warned, left) = (log.find(says), log.find("this host is leaving the cluster"));
     ensure!(warned.is_some() && warned < left, "{log}");
     lab.wait_until("h2 to fall silent", PATIENCE, || Ok(owned_slices(&second.status()?)? == 0))?;
     Ok(())
@@ -173,7 +169,7 @@ fn a_host_that_is_in_nobodys_definition_is_not_listened_to() -> Result<()> {
     lab.wait_until("two hosts to serve", PATIENCE, serve)?;
     let lives = [ours[0].incarnation()?, ours[1].incarnation()?];
     lab.host(3).start_agent()?;
-    let told = "another cluster definition is in use on h3";
+    let told = "h3 is running with a different configuration";
     for host in ours {
         lab.wait_until(told, PATIENCE, || Ok(host.status()?["problems"].to_string().contains(told)))?;
     }

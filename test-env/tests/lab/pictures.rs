@@ -14,7 +14,7 @@ const PAGE: &str = "http://127.0.0.1:9946/";
 
 /// Script that returns the age of the newest event about a host that is gone, by the page; null if it has none.
 const SINCE_GONE: &str = "(() => {
-    const gone = [...document.querySelectorAll('.events li')].find((it) => it.textContent.includes('h2 is gone'));
+    const gone = [...document.querySelectorAll('.events li')].find((it) => it.textContent.includes('h2 is down'));
     return gone ? Date.now() - Date.parse(gone.querySelector('time').dateTime) : null;
 })()";
 
@@ -64,8 +64,8 @@ impl<'a> Pictures<'a> {
 
     fn well(&mut self) -> Result<()> {
         self.lab.wait_settled()?;
-        let words = ["All is well. 3 of 3 hosts are alive.", "h2 ● serving", "default"];
-        self.show("healthy", &[], &words, &["nothing is wrong", "h2 serving"])
+        let words = ["No warnings. 3 of 3 hosts are up.", "h2 ● serving", "default"];
+        self.show("healthy", &[], &words, &["no warnings", "h2 serving"])
     }
 }
 
@@ -120,9 +120,9 @@ fn the_terminal_and_the_page_show_the_state_of_the_cluster() -> Result<()> {
     );
     pictures.show(
         "one dead",
-        &["h2 is gone: silent for"],
-        &["2 of 3 hosts are alive", "h2 ✕ gone"],
-        &["h2 gone"],
+        &["h2 is down: no heartbeat for"],
+        &["2 of 3 hosts are up", "h2 ✕ down"],
+        &["h2 down"],
     )?;
     second.power_on()?;
     pictures.well()?;
@@ -132,7 +132,7 @@ fn the_terminal_and_the_page_show_the_state_of_the_cluster() -> Result<()> {
     lab.wait_until("the question", PATIENCE, || has(&pictures.top.text()?, &["y/n Drain h3?"]))?;
     pictures.top.press(&["y"])?;
     let page = ["h3 ▼ draining", "default: h1 50 %, h2 50 %"];
-    pictures.show("one draining", &[], &page[..1], &["h3 draining", "h3 is drained of everything"])?;
+    pictures.show("one draining", &[], &page[..1], &["h3 draining", "h3 is drained (all services)"])?;
     let ring = "document.querySelector('.rings svg').getAttribute('aria-label')";
     lab.wait_until("the ring to show two hosts", PATIENCE, || Ok(pictures.browser.value(ring)? == page[1]))?;
     pictures.top.press(&["r", "y"])?;
@@ -144,34 +144,29 @@ fn the_terminal_and_the_page_show_the_state_of_the_cluster() -> Result<()> {
         here.port()
     );
     lab.switch().netns().run("nft", &[&rules])?;
-    pictures.show(
-        "one deaf",
-        &["this host hears nothing: no frame of another machine has come in by eth0"],
-        &[],
-        &[],
-    )?;
+    pictures.show("one deaf", &["eth0 has received no traffic from any other machine"], &[], &[])?;
     lab.switch().netns().run("nft", &["delete table netdev deaf"])?;
     pictures.well()?;
 
     lab.switch().part(&["h1"], &["h2", "h3"], "")?;
     pictures.show(
         "split",
-        &["h2, h3 are gone", "the network between the hosts is split"],
-        &["h1 hears no other host"],
+        &["h2, h3 are down", "the network is partitioned"],
+        &["h1 cannot reach any other host"],
         &[],
     )?;
     lab.switch().join()?;
     pictures.well()?;
 
     start_with(third, || third.write_secret(&"5a".repeat(32), 0o600))?;
-    pictures.show("wrong secret", &["datagrams from h3 fail authentication"], &[], &[])?;
+    pictures.show("wrong secret", &["messages from h3 fail authentication"], &[], &[])?;
     start_with(third, || {
         fs::copy(here.dir().join("secret.key"), third.dir().join("secret.key"))?;
         let mut other = definition.clone();
         other.hosts[0].weight = 7;
         third.write_definition(&other)
     })?;
-    pictures.show("another definition", &["another cluster definition is in use on h3"], &[], &[])?;
+    pictures.show("another definition", &["h3 is running with a different configuration"], &[], &[])?;
     start_with(third, || third.write_definition(definition))?;
     pictures.well()?;
 
@@ -187,7 +182,7 @@ fn the_page_fits_a_phone_and_the_night_and_asks_nobody_else() -> Result<()> {
     let mut browser = Browser::open(lab.host(1).netns(), lab.dir(), PAGE)?;
     // The text is there before its style.
     lab.wait_until("the page", PATIENCE, || {
-        Ok(has(&browser.text()?, &["All is well"])? && browser.value("document.readyState")? == "complete")
+        Ok(has(&browser.text()?, &["No warnings"])? && browser.value("document.readyState")? == "complete")
     })?;
     let paper = "getComputedStyle(document.body).backgroundColor";
     let day = browser.value(paper)?;

@@ -79,7 +79,7 @@ fn direct_answers_clients_and_is_silent_in_arp() -> Result<()> {
     for command in plan.lines().filter(|line| line.starts_with("ip ")) {
         ensure!(applied.lines().any(|line| line == command), "{command} is planned and not done:\n{applied}");
     }
-    ensure!(done(host, "apply")?.contains("all is as it should be"));
+    ensure!(done(host, "apply")?.contains("already configured"));
     for client in clients {
         let (who, _) = ask(client, PATIENCE)?;
         ensure!(who == "h1");
@@ -105,7 +105,7 @@ fn direct_answers_clients_and_is_silent_in_arp() -> Result<()> {
 
     let cleaned = done(host, "clean")?;
     ensure!(cleaned.contains(&vip4.to_string()) && state(host)? == before, "{cleaned}");
-    ensure!(done(host, "clean")?.contains("nothing of onemac"));
+    ensure!(done(host, "clean")?.contains("nothing to clean up"));
     Ok(())
 }
 
@@ -148,7 +148,7 @@ fn nat_sends_answers_and_nothing_else_back_by_the_gateway() -> Result<()> {
     let (to, from, port) = (addr::NEIGHBOUR4.to_string(), host.v4().to_string(), PORT.to_string());
     let direct = ["route", "get", &to, "from", &from, "ipproto", "tcp", "sport", &port];
     ensure!(!host.netns().run("ip", &direct)?.contains("via"));
-    ensure!(done(host, "apply")?.contains("all is as it should be"));
+    ensure!(done(host, "apply")?.contains("already configured"));
     done(host, "clean")?;
     ensure!(state(host)? == before);
     Ok(())

@@ -274,7 +274,7 @@ fn with_a_wrong_secret_on_one_host() -> Result<()> {
     lab.host(2).write_secret(&"ab".repeat(32), 0o600)?;
     lab.start_nameservers()?;
     lab.start_agents()?;
-    ensure_apart(&lab, 2, "secret")?;
+    ensure_apart(&lab, 2, "secret-mismatch")?;
     lab.host(2).write_secret(good.trim(), 0o600)?;
     ensure!(lab.host(2).stop_agent()?.success(), "{}", lab.host(2).agent_log(20));
     lab.host(2).start_agent()?;
@@ -291,7 +291,7 @@ fn with_another_definition_on_one_host() -> Result<()> {
     lab.host(3).write_definition(&other)?;
     lab.start_nameservers()?;
     lab.start_agents()?;
-    ensure_apart(&lab, 3, "definition")?;
+    ensure_apart(&lab, 3, "config-mismatch")?;
     lab.host(3).write_definition(lab.definition())?;
     ensure!(lab.host(3).stop_agent()?.success(), "{}", lab.host(3).agent_log(20));
     lab.host(3).start_agent()?;

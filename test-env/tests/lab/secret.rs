@@ -120,7 +120,7 @@ fn two_secrets_never_serve_beside_each_other() -> Result<()> {
     };
     for host in &lab.hosts()[..2] {
         start_anew(host)?;
-        wait_warned(&lab, [host], &["not with our secret"])?;
+        wait_warned(&lab, [host], &["using a different cluster secret"])?;
     }
     // Longer than any host listens.
     sleep(Duration::from_secs(10));
@@ -169,13 +169,13 @@ fn nobody_notices() -> Result<()> {
         ensure!(both[1] == old[0] && said.contains(&both[0]), "{both:?} {old:?} {said}");
         if number < 4 {
             let missing = (number + 1..=4).map(|n| format!("h{n}")).collect::<Vec<_>>().join(", ");
-            wait_warned(&lab, [lab.host(1)], &[&format!("{} is not accepted yet by {missing}", both[0])])?;
-            wait_warned(&lab, [lab.host(4)], &["copy the secret file of h1"])?;
+            wait_warned(&lab, [lab.host(1)], &[&format!("{} has not been loaded on {missing}", both[0])])?;
+            wait_warned(&lab, [lab.host(4)], &["copy the secret file from h1"])?;
         }
         sleep(CALM);
     }
     let new = &both[0];
-    wait_warned(&lab, lab.hosts(), &[&format!("every living host speaks {new}"), "keygen --drop"])?;
+    wait_warned(&lab, lab.hosts(), &[&format!("all running hosts use {new}"), "keygen --drop"])?;
     let heard = lab.host(2).status()?["hosts"][2]["secret"].clone();
     ensure!(heard == new.as_str(), "h3 is heard by {heard} and not by {new}");
 
@@ -244,9 +244,9 @@ fn what_would_cut_a_host_off_is_refused_and_changes_nothing() -> Result<()> {
     ensure!(keygen(first, "--add").is_err(), "a third secret was added");
     reload(first)?;
     keygen(first, "--drop")?;
-    ensure_refused(first, &["cut off h2, h3", "nothing was changed"])?;
+    ensure_refused(first, &["cut this host off from h2, h3", "nothing was changed"])?;
     let restart = first.onemac(&["restart"])?;
-    ensure!(restart.code == 2 && restart.stderr.contains("goes on"), "{restart:?}");
+    ensure!(restart.code == 2 && restart.stderr.contains("keeps running"), "{restart:?}");
     ensure!(accepts(first)?.len() == 2, "{:?}", accepts(first)?);
     let new = accepts(first)?[0].clone();
 
@@ -254,9 +254,9 @@ fn what_would_cut_a_host_off_is_refused_and_changes_nothing() -> Result<()> {
     // the change.
     keygen(second, "--add")?;
     reload(second)?;
-    wait_warned(&lab, [first], &[&format!("{new} is not accepted yet by h2, h3")])?;
+    wait_warned(&lab, [first], &[&format!("{new} has not been loaded on h2, h3")])?;
     keygen(second, "--drop")?;
-    ensure_refused(second, &["cut off h1, h3"])?;
+    ensure_refused(second, &["cut this host off from h1, h3"])?;
 
     // In the middle of the change one program is restarted, and one crashes.
     let alone = secret_of(first)?;
@@ -265,11 +265,14 @@ fn what_would_cut_a_host_off_is_refused_and_changes_nothing() -> Result<()> {
     copy(first, third)?;
     reload(first)?;
     let restarted = second.onemac(&["restart"])?;
-    ensure!(restarted.code == 0 && restarted.stdout.contains("same incarnation"), "{restarted:?}");
+    ensure!(
+        restarted.code == 0 && restarted.stdout.contains("without interrupting traffic"),
+        "{restarted:?}"
+    );
     third.kill_agent();
     third.start_agent()?;
     lab.wait_settled()?;
-    wait_warned(&lab, lab.hosts(), &[&format!("every living host speaks {new}")])?;
+    wait_warned(&lab, lab.hosts(), &[&format!("all running hosts use {new}")])?;
     for host in lab.hosts() {
         host.write_secret(alone.trim_end(), 0o600)?;
         reload(host)?;
@@ -300,13 +303,13 @@ fn a_host_that_missed_it_is_a_stranger_until_it_has_the_file() -> Result<()> {
         }
         reload(host)?;
     }
-    wait_warned(&lab, others, &["every living host speaks", "copy it to h4, unreachable now"])?;
+    wait_warned(&lab, others, &["all running hosts use", "copy it to h4 (currently down)"])?;
     // As long as both secrets are accepted, a host with the old file can join and hears all others.
     late.start_agent()?;
     lab.wait_settled()?;
-    wait_warned(&lab, others, &["is not accepted yet by h4"])?;
+    wait_warned(&lab, others, &["has not been loaded on h4"])?;
     keygen(lab.host(1), "--drop")?;
-    ensure_refused(lab.host(1), &["cut off h4"])?;
+    ensure_refused(lab.host(1), &["cut this host off from h4"])?;
     ensure!(late.stop_agent()?.success());
     lab.wait_settled()?;
     for host in others {
@@ -318,8 +321,8 @@ fn a_host_that_missed_it_is_a_stranger_until_it_has_the_file() -> Result<()> {
     wait_done(&lab, others)?;
 
     late.start_agent()?;
-    wait_warned(&lab, [late], &["not with our secret", "accepts nothing"])?;
-    wait_warned(&lab, others, &["datagrams from h4 fail authentication", "secret"])?;
+    wait_warned(&lab, [late], &["using a different cluster secret", "this host is not serving"])?;
+    wait_warned(&lab, others, &["messages from h4 fail authentication", "secret"])?;
     ensure!(owned_slices(&late.status()?)? == 0);
     let served: u64 = others.iter().map(|host| owned_slices(&host.status()?)).sum::<Result<u64>>()?;
     ensure!(served == 1024, "the rest serve {served} slices");
@@ -330,12 +333,12 @@ fn a_host_that_missed_it_is_a_stranger_until_it_has_the_file() -> Result<()> {
     ensure_refused(late, &["seed"])?;
     ensure!(late.stop_agent()?.success());
     late.start_agent()?;
-    wait_warned(&lab, [late], &["another cluster definition", "accepts nothing"])?;
+    wait_warned(&lab, [late], &["a different configuration", "this host is not serving"])?;
     ensure!(owned_slices(&late.status()?)? == 0);
     ensure!(late.stop_agent()?.success());
     late.write_secret(old.trim(), 0o600)?;
     late.start_agent()?;
-    wait_warned(&lab, [late], &["not with our secret"])?;
+    wait_warned(&lab, [late], &["using a different cluster secret"])?;
     copy(lab.host(1), late)?;
     reload(late)?;
     lab.wait_settled()?;

@@ -197,7 +197,7 @@ fn what_happens_to_one_segment_leaves_the_other_alone() -> Result<()> {
     segments.dmz_is_served_by(&["h2"])?;
     let said = dmz(h1, "clean")?;
     ensure!(
-        said.trim() == "removed the device onemac0-dmz with its addresses, the nftables table onemac-dmz",
+        said.trim() == "removed interface onemac0-dmz and its addresses, nftables table onemac-dmz",
         "{said}"
     );
     segments.first_is_untouched("after a kill and a clean")?;
@@ -273,10 +273,10 @@ fn agents_that_would_collide_are_refused() -> Result<()> {
     refused("b", ("198.51.100.53", "192.0.2.53"), "already in another definition")?;
     refused("b", ("198.51.100.11", "192.0.2.11"), "Give `gossip` another port")?;
     let ipvs = "backends: { method: direct, engine: ipvs, servers: [{ address: 198.51.100.21 }] }";
-    refused("b", ("track: sessions", ipvs), "write `engine: nft`")?;
+    refused("b", ("track: sessions", ipvs), "set `engine: nft`")?;
     refused("too-long", ("", ""), "1 to 7")?;
     let said = host.onemac(&["clean", "--instance", "dmz"])?;
-    ensure!(said.code == 2 && said.stderr.contains("must be called onemac@dmz"), "{said:?}");
+    ensure!(said.code == 2 && said.stderr.contains("must be named onemac@dmz"), "{said:?}");
     let _dmz = start_dmz(host)?;
     lab.wait_until("the instance answers", PATIENCE, || dmz(host, "status").map(|_| true))?;
     refused("dmz", ("", ""), "--instance NAME")?;

@@ -77,7 +77,7 @@ fn a_reader_of_the_log_that_stalls_holds_nobody_up() -> Result<()> {
     // The agent logs thousands of lines a second without a reader.
     host.start_agent_in(Surroundings { errors: Some(errors.into()), ..with(&[("ONEMAC_LOG", "trace")]) })?;
     lab.wait_settled()?;
-    wait_for_warning(&lab, host, "drops lines of its log")?;
+    wait_for_warning(&lab, host, "is dropping log lines")?;
     ensure_all_go_on(&lab)?;
 
     // A reader returns, and learns of the loss.
@@ -91,18 +91,18 @@ fn a_reader_of_the_log_that_stalls_holds_nobody_up() -> Result<()> {
             }
             Ok(String::from_utf8_lossy(&text).into_owned())
         });
-        let told = wait_for_warning(&lab, host, "lines of this agent's log were not written");
+        let told = wait_for_warning(&lab, host, "log lines were dropped");
         sleep(Duration::from_secs(1));
         stop.store(true, Ordering::Relaxed);
         let text = reader.join().ok().context("the reader panicked")??;
         told?;
-        let said = text.lines().any(|line| line.contains("WARN") && line.contains("log were not written"));
+        let said = text.lines().any(|line| line.contains("WARN") && line.contains("log lines were dropped"));
         ensure!(said, "the log does not say that lines are missing; it ends {:?}", text.lines().last());
         Ok(())
     })?;
 
     // The reader stops again: neither the last lines nor the hand-over wait for it.
-    wait_for_warning(&lab, host, "drops lines of its log")?;
+    wait_for_warning(&lab, host, "is dropping log lines")?;
     let status = host.stop_agent()?;
     ensure!(status.success(), "it ended with {status}");
     Ok(())
@@ -120,7 +120,7 @@ fn a_reader_of_the_log_that_has_gone_ends_nobody() -> Result<()> {
     drop(log);
     // Causes some lines for the log.
     lab.host(2).stop_agent()?;
-    wait_for_warning(&lab, host, "drops lines of its log")?;
+    wait_for_warning(&lab, host, "is dropping log lines")?;
     lab.host(2).start_agent()?;
     lab.wait_settled()?;
     ensure_all_go_on(&lab)
@@ -213,7 +213,7 @@ fn a_recording_to_a_disk_that_stalls_ends_and_holds_nobody_up() -> Result<()> {
     host.start_agent_in(Surroundings { arguments, ..Surroundings::default() })?;
     lab.wait_settled()?;
     // The agent records more inputs than may wait for a disk.
-    wait_for_warning(&lab, host, "does not keep up")?;
+    wait_for_warning(&lab, host, "the disk is too slow")?;
     ensure_all_go_on(&lab)?;
     let status = host.stop_agent()?;
     ensure!(status.success(), "it ended with {status}");

@@ -150,7 +150,7 @@ fn slow(into: Delay, out: Delay, words: &[&str]) -> Result<()> {
 #[ignore = "needs root"]
 fn a_host_that_is_late_in_each_direction_is_named() -> Result<()> {
     let late = Delay { late: Duration::from_millis(1125), ..Delay::default() };
-    undisturbed(|| slow(late, late, &["h2 answers", "ms late"]))
+    undisturbed(|| slow(late, late, &["h2 (", " ms) is responding to heartbeats too slowly"]))
 }
 
 #[test]

@@ -122,11 +122,11 @@ impl Board {
             Key::Home => self.chosen = 0,
             Key::End => self.chosen = last,
             Key::Char('d') => self.ask(
-                |host| format!("Drain {host}? New clients go to other hosts, its connections stay."),
+                |host| format!("Drain {host}? New clients go to other hosts; connections are kept."),
                 AdminCommand::Drain { service: None },
             ),
             Key::Char('r') => self.ask(
-                |host| format!("Resume {host}? It takes new clients again."),
+                |host| format!("Resume {host}? It will accept new clients again."),
                 AdminCommand::Resume { service: None },
             ),
             Key::Char('w') => self.mode = Mode::Weighing(String::new()),
@@ -138,10 +138,10 @@ impl Board {
     fn weigh(&mut self, typed: &str) {
         match typed.parse() {
             Ok(weight @ 0..=100) => self.ask(
-                |host| format!("Give {host} the weight {weight}? Clients move until the shares fit."),
+                |host| format!("Set the weight of {host} to {weight}? Clients will be rebalanced."),
                 AdminCommand::Weight { weight },
             ),
-            _ => self.say(format!("a weight is a number from 0 to 100, not `{typed}`")),
+            _ => self.say(format!("the weight must be a number from 0 to 100, not `{typed}`")),
         }
     }
 

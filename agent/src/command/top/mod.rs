@@ -54,8 +54,8 @@ pub fn top(run_dir: &Path) -> Result<()> {
     let dumb = std::env::var("TERM").is_ok_and(|term| term == "dumb") || std::env::var_os("TERM").is_none();
     if dumb || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
         return Err(Failure::failed(
-            "`onemac top` needs a terminal that can place text (TERM names none, or this is a pipe); `onemac status` \
-             prints the same once",
+            "`onemac top` needs an interactive terminal (TERM is unset or `dumb`, or input or output is redirected); use \
+             `onemac status` instead",
         ));
     }
     let colours = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
@@ -74,10 +74,10 @@ pub fn top(run_dir: &Path) -> Result<()> {
     // The terminal is restored when this returns, also after a panic.
     let shown = panic::catch_unwind(AssertUnwindSafe(|| show(&mut board, &news, &tell, run_dir)));
     match shown {
-        Ok(shown) => shown.map_err(|e| failed!("the terminal is gone: {e}")),
+        Ok(shown) => shown.map_err(|e| failed!("cannot write to the terminal: {e}")),
         Err(_) => {
             let said = PANIC.lock().map(|said| said.clone()).unwrap_or_default();
-            Err(failed!("`onemac top` has failed, the agent has not: {said}"))
+            Err(failed!("`onemac top` crashed (the agent is not affected): {said}"))
         }
     }
 }

@@ -8,6 +8,7 @@ use ratatui::widgets::{Paragraph, Wrap};
 
 use super::board::{Board, Mode};
 use crate::command::status;
+use crate::conditions::host_state;
 use crate::events::{Event, Level};
 use crate::messages::{Host, Status};
 use crate::troubles::troubles;
@@ -22,7 +23,7 @@ const BAR: usize = 20;
 pub fn draw(frame: &mut Frame, board: &Board) {
     let area = frame.area();
     if area.width < SMALLEST.0 || area.height < SMALLEST.1 {
-        return frame.render_widget(Paragraph::new("too small: q quits"), area);
+        return frame.render_widget(Paragraph::new("terminal too small; press q to quit"), area);
     }
     let status = &board.status;
     // At least half of the screen is for warnings.
@@ -51,18 +52,14 @@ pub fn draw(frame: &mut Frame, board: &Board) {
 fn heading(board: &Board) -> Vec<Line<'static>> {
     let status = &board.status;
     let vips: Vec<String> = status.vips.iter().map(ToString::to_string).collect();
-    let view = match (&status.view.id, status.view.agreed) {
-        (None, _) => "no view yet".into(),
-        (Some(id), true) => format!("view {id}, agreed"),
-        (Some(id), false) => format!("view {id}, NOT agreed"),
-    };
+    let view = status::membership(status);
     let second = match &board.silence {
-        Some(why) => format!("NO ANSWER, what follows is old: {why}"),
-        None => format!("seen from {} ({})  {view}  lease {} ms", status.host, status.state, status.lease_ms),
+        Some(why) => format!("AGENT NOT RESPONDING, data is stale: {why}"),
+        None => format!("host {} ({})  {view}  lease {} ms", status.host, status.state, status.lease_ms),
     };
     let bold = Style::new().add_modifier(Modifier::BOLD);
     let mut lines = vec![
-        Line::styled(format!("cluster {}  {}", status.cluster, vips.join(" ")), bold),
+        Line::styled(format!("cluster {}  VIP {}", status.cluster, vips.join(" ")), bold),
         Line::styled(second, if board.silence.is_some() { bold } else { Style::new() }),
     ];
     lines.extend(board.rates.map(|rates| Line::raw(format!("{}: {rates}", status.device))));
@@ -73,7 +70,7 @@ fn heading(board: &Board) -> Vec<Line<'static>> {
 fn rows(board: &Board, room: usize, width: u16) -> Vec<Line<'static>> {
     let status = &board.status;
     let name = status.hosts.iter().map(|host| host.name.len()).max().unwrap_or(0).clamp(4, 16);
-    let heading = format!("  {:name$}  {:8}  WEIGHT     HEARD   SHARE", "HOST", "STATE");
+    let heading = format!("  {:name$}  {:8}  WEIGHT LAST SEEN   SHARE", "HOST", "STATE");
     let from = (board.chosen + 1).saturating_sub(room);
     let mut lines = vec![Line::styled(heading, Style::new().add_modifier(Modifier::BOLD))];
     for (number, host) in status.hosts.iter().enumerate().skip(from).take(room) {
@@ -82,7 +79,7 @@ fn rows(board: &Board, room: usize, width: u16) -> Vec<Line<'static>> {
         let heard = status::heard(host, &status.host);
         let text = format!(
             "{mark} {shown:name$}  {:8}  {:>6}  {heard:>8}   {}",
-            host.state,
+            host_state(&host.state),
             host.weight,
             share(host, status)
         );
@@ -112,13 +109,13 @@ fn details(board: &Board) -> Vec<Line<'static>> {
     let mut lines = vec![Line::default()];
     let bad = if board.colours { Style::new().fg(Color::Red) } else { Style::new() };
     for trouble in troubles(&board.status) {
-        let what = trouble.what.into_iter();
+        let what = trouble.lines();
         lines.extend(what.map(|what| Line::styled(format!("! {what}"), bad.add_modifier(Modifier::BOLD))));
         lines.push(Line::raw(format!("  -> {}", trouble.remedy)));
     }
     lines.extend(status::details(&board.status).into_iter().map(Line::raw));
     if lines.len() == 1 {
-        lines.push(Line::raw("nothing is wrong, nothing moves"));
+        lines.push(Line::raw("no warnings, no handovers in progress"));
     }
     lines
 }
@@ -146,7 +143,7 @@ fn footing(board: &Board) -> Line<'static> {
                 let said = said.lines().next().unwrap_or_default();
                 Line::raw(format!("{said}   (d drain, r resume, w weight, q quit)"))
             }
-            None => Line::raw("up/down choose a host   d drain   r resume   w weight   q quit"),
+            None => Line::raw("up/down select host   d drain   r resume   w weight   q quit"),
         },
     }
 }

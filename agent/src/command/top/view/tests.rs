@@ -52,16 +52,16 @@ fn shows(board: &Board, words: &[&str]) -> String {
 }
 
 #[test]
-fn all_is_well() {
-    let text = shows(&Board::new(status(|_| {}), false), &["nothing is wrong", "q quit"]);
+fn healthy_cluster() {
+    let text = shows(&Board::new(status(|_| {}), false), &["no warnings", "q quit"]);
     let lines: Vec<&str> = text.lines().take(8).collect();
     assert_eq!(
         lines,
         [
-            "cluster ns-ams  192.0.2.53 2001:db8::53",
-            "seen from ns1 (serving)  view 234cd0c7, agreed  lease 624 ms",
+            "cluster ns-ams  VIP 192.0.2.53 2001:db8::53",
+            "host ns1 (serving)  membership agreed (view 234cd0c7)  lease 624 ms",
             "",
-            "  HOST  STATE     WEIGHT     HEARD   SHARE",
+            "  HOST  STATE     WEIGHT LAST SEEN   SHARE",
             "> ns1   serving        1         -    33.4 % #######",
             "  ns2   serving        1     40 ms    33.3 % #######",
             "  ns3   serving        1     40 ms    33.3 % #######",
@@ -71,20 +71,20 @@ fn all_is_well() {
 }
 
 #[test]
-fn one_host_is_dead() {
+fn one_host_is_down() {
     let board = Board::new(
         status(|s| {
             s["hosts"][1]["alive"] = json!(false);
             s["hosts"][1]["state"] = json!("gone");
             s["hosts"][1]["heard_ms"] = json!(12_000);
             s["hosts"][1]["slices"] = json!({});
-            warned(s, "ns2 is gone: silent for 12 s", "check that machine");
+            warned(s, "host ns2 is down: no heartbeat for 12 s", "check that machine");
         }),
         true,
     );
     shows(
         &board,
-        &["  ns2   gone           1      12 s     0.0 %", "! ns2 is gone", "-> check that machine"],
+        &["  ns2   down           1      12 s     0.0 %", "! host ns2 is down", "-> check that machine"],
     );
 }
 
@@ -104,20 +104,20 @@ fn one_host_is_draining() {
         &board,
         &[
             "ns3   draining",
-            "17 slices of default are moving",
-            "ns3 is drained of everything",
+            "service default: handing over 17 slices",
+            "ns3 is drained (all services)",
             "ns3: 3 connections left",
         ],
     );
 }
 
 #[test]
-fn the_cluster_is_split_or_speaks_of_another_definition_or_secret_or_is_deaf() {
+fn warnings_and_disagreement_are_shown() {
     for (what, agreed) in [
-        ("ns2 is gone: silent for 7 s", true),
-        ("another cluster definition is in use on ns2", false),
-        ("datagrams from ns2 fail authentication", true),
-        ("this host hears nothing: no frame of another machine has come in by eth0", true),
+        ("host ns2 is down: no heartbeat for 7 s", true),
+        ("ns2 is running with a different configuration", false),
+        ("messages from ns2 fail authentication", true),
+        ("eth0 has received no traffic from any other machine", true),
     ] {
         let board = Board::new(
             status(|s| {
@@ -132,14 +132,14 @@ fn the_cluster_is_split_or_speaks_of_another_definition_or_secret_or_is_deaf() {
 }
 
 #[test]
-fn an_agent_that_falls_silent_is_told_and_what_is_old_stays() {
+fn stale_status_is_kept_and_marked() {
     let mut board = Board::new(status(|_| {}), false);
-    board.update(Err(Failure::NoAgent("no agent answers".into())), None);
-    shows(&board, &["NO ANSWER", "no agent answers", "ns3   serving"]);
+    board.update(Err(Failure::NoAgent("no agent".into())), None);
+    shows(&board, &["NOT RESPONDING", "no agent", "ns3   serving"]);
     let rates = Rates { received: 1200.0, accepted: Some(300.0), sent: 70.4, dropped: Some(800.0) };
     board.update(Ok(status(|s| s["device"] = json!("eth0"))), Some(rates));
     let text = shows(&board, &["eth0: 1200 packets/s in, 300 accepted, 70 out, 800 dropped by XDP"]);
-    assert!(!text.contains("NO ANSWER"));
+    assert!(!text.contains("NOT RESPONDING"));
 }
 
 #[test]
@@ -172,12 +172,12 @@ fn a_wide_terminal_shows_events_too() {
     }
     board.tell(log.after(0));
     let wide = screen(&board, 140, 24).join("\n");
-    assert!(wide.contains("! ns1: fault 199") && wide.contains("nothing is wrong"), "{wide}");
+    assert!(wide.contains("! ns1: fault 199") && wide.contains("no warnings"), "{wide}");
     assert!(!shows(&board, &[]).contains("fault"));
 }
 
 #[test]
-fn nothing_is_done_before_a_question_is_answered() {
+fn commands_need_confirmation() {
     let mut board = Board::new(status(|_| {}), false);
     board.press(Key::Down);
     assert_eq!(board.press(Key::Char('d')), None);
@@ -196,7 +196,7 @@ fn nothing_is_done_before_a_question_is_answered() {
     board.press(Key::Backspace);
     shows(&board, &["New weight of ns2, 0 to 100: 30_"]);
     board.press(Key::Char('\n'));
-    shows(&board, &["y/n Give ns2 the weight 30?"]);
+    shows(&board, &["y/n Set the weight of ns2 to 30?"]);
     let weight = CommandRequest { host: Some("ns2".into()), command: AdminCommand::Weight { weight: 30 } };
     assert_eq!(board.press(Key::Char('y')), Some(Choice::Carry(weight)));
 

@@ -1,0 +1,59 @@
+//! The table of condition codes. A code never changes once it has been released; its texts may.
+//!
+//! To add a warning, add an entry to the section that it belongs to, list the warning's key among the entry's kinds, and
+//! regenerate the reference page (see its first lines).
+
+/// Declares a constant for each entry, and `ALL`. An entry is `NAME "code" ["kind", ...] "title" "meaning" "action";`.
+macro_rules! codes {
+    ($($name:ident $id:literal [$($kind:literal),*] $title:literal $meaning:literal $action:literal;)*) => {
+        $(pub const $name: super::Code =
+            super::Code { id: $id, kinds: &[$($kind),*], title: $title, meaning: $meaning, action: $action };)*
+        pub(super) const ALL: &[&super::Code] = &[$(&$name),*];
+    };
+}
+
+pub mod cluster;
+pub mod config;
+pub mod host;
+pub mod network;
+pub mod service;
+
+/// The `kind` of every condition that keeps this host from serving.
+pub const HELD_KIND: &str = "holds back";
+
+/// All codes, under the headings of the reference page.
+pub const SECTIONS: &[(&str, &[&Code])] = &[
+    ("Cluster membership", cluster::ALL),
+    ("Services and real servers", service::ALL),
+    ("Network", network::ALL),
+    ("Configuration, secret and versions", config::ALL),
+    ("Local host and kernel", host::ALL),
+];
+
+/// A class of conditions, with its documentation.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Code {
+    /// The stable name, such as `gateway-unreachable`.
+    pub id: &'static str,
+    /// The warning keys and `kind` values that have this code.
+    pub kinds: &'static [&'static str],
+    pub title: &'static str,
+    /// What has happened, and what it means for clients.
+    pub meaning: &'static str,
+    pub action: &'static str,
+}
+
+impl Code {
+    pub fn all() -> impl Iterator<Item = &'static Code> {
+        SECTIONS.iter().flat_map(|(_, codes)| codes.iter().copied())
+    }
+
+    pub fn find(id: &str) -> Option<&'static Code> {
+        Code::all().find(|code| code.id == id)
+    }
+
+    /// Returns the first code that lists a warning key or `kind`, or `other` if none does.
+    pub fn of_kind(kind: &str) -> &'static Code {
+        Code::all().find(|code| code.kinds.contains(&kind)).unwrap_or(&host::OTHER)
+    }
+}

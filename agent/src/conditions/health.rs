@@ -1,0 +1,47 @@
+//! The reason why a service or a real server counts as unhealthy.
+//!
+//! The reason travels between hosts as a string. Three fixed strings are part of the protocol, because release 0.2.0 compares
+//! them; any other string is the error of a health check. This module decodes them, so that they can be worded freely for display.
+
+use std::fmt;
+
+use onemac_decisions::health::{HELD_OUT, RETURNS, UNTRIED};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unhealthy<'a> {
+    /// The health check has no result yet.
+    Pending,
+    /// The service is healthy, but the host waits for `preempt_delay` before it takes the service back.
+    PreemptDelay,
+    /// The check passes again, but has failed so often that the service is held down.
+    Flapping,
+    /// The check failed with this error.
+    Failed(&'a str),
+}
+
+impl<'a> Unhealthy<'a> {
+    pub fn decode(reason: &'a str) -> Self {
+        match reason {
+            UNTRIED => Self::Pending,
+            RETURNS => Self::PreemptDelay,
+            HELD_OUT => Self::Flapping,
+            error => Self::Failed(error),
+        }
+    }
+
+    /// Whether something is wrong. The other states are part of every normal start.
+    pub fn is_fault(self) -> bool {
+        matches!(self, Self::Flapping | Self::Failed(_))
+    }
+}
+
+impl fmt::Display for Unhealthy<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Pending => "waiting for the first health check result",
+            Self::PreemptDelay => "healthy, waiting for `preempt_delay` to expire",
+            Self::Flapping => "the health check passes again but is flapping, so it is held down",
+            Self::Failed(error) => error,
+        })
+    }
+}

@@ -1,0 +1,81 @@
+use std::collections::BTreeSet;
+
+use onemac_decisions::health::{HELD_OUT, RETURNS, UNTRIED};
+use serde_json::{Value, json};
+
+use super::*;
+use crate::messages::Warning;
+
+/// Returns the machine-readable fields of a condition, as `onemac status --json` prints them.
+fn fields(condition: Condition) -> Value {
+    let mut json = serde_json::to_value(Warning::from(Problem::from(condition))).unwrap();
+    json.as_object_mut().unwrap().retain(|key, _| key != "what" && key != "do");
+    json
+}
+
+#[test]
+fn codes_are_unique_and_kebab_case() {
+    let mut seen = BTreeSet::new();
+    for Code { id, .. } in Code::all() {
+        assert!(seen.insert(id), "{id} is listed twice");
+        assert!(id.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-'), "{id}");
+    }
+}
+
+#[test]
+fn kind_and_subject_keep_the_values_of_release_0_2() {
+    let down = Condition::HostDown { host: "b".into(), silent_s: 3, partitioned: false, serving: true };
+    assert_eq!(
+        fields(down),
+        json!({ "code": "host-down", "kind": "gone", "about": { "on": "b", "state": "gone" } })
+    );
+    assert_eq!(
+        fields(Condition::ServiceUnserved { service: "web".into() }),
+        json!({
+            "code": "service-unserved", "kind": "served by no host", "urgent": true,
+            "about": { "service": "web", "state": "served by no host" },
+        })
+    );
+    let (service, server, reason) = ("web".into(), "192.0.2.21".into(), "refused".into());
+    assert_eq!(
+        fields(Condition::RealServerUnhealthy { service, server, reason }),
+        json!({
+            "code": "real-server-unhealthy", "kind": "ill",
+            "about": { "service": "web", "on": "192.0.2.21", "state": "ill", "why": "refused" },
+        })
+    );
+    let reason = HoldReason::Secret { hosts: vec!["b".into()] };
+    assert_eq!(
+        fields(Condition::Held { reason, context: HoldContext::default(), outage: true }),
+        json!({ "code": "secret-mismatch", "kind": "holds back", "urgent": true })
+    );
+}
+
+#[test]
+fn unhealthy_service_is_critical_unless_clients_fail_over() {
+    let severity = |failover| {
+        let (service, host, reason) = ("web".into(), "b".into(), "refused".into());
+        Condition::ServiceUnhealthy { service, host, reason, failover }.severity()
+    };
+    assert_eq!(severity(Failover::Moved), Severity::Warning);
+    for failover in [Failover::HealthyHostDrained, Failover::NoHealthyHost, Failover::Unserved] {
+        assert_eq!(severity(failover), Severity::Critical);
+    }
+}
+
+#[test]
+fn untyped_problem_gets_its_code_from_its_kind() {
+    let problem = || Problem::new("what", "advice");
+    assert_eq!(problem().code, "other");
+    assert_eq!(problem().kind("router").code, "gateway-unreachable");
+    assert_eq!(problem().code(&network::ARP_REPLIES_BLOCKED).kind("router").code, "arp-replies-blocked");
+}
+
+/// Hosts of release 0.2.0 send and compare exactly these strings.
+#[test]
+fn health_reasons_keep_their_wire_format() {
+    assert_eq!(Unhealthy::decode("its check has no result yet"), Unhealthy::Pending);
+    assert_eq!(Unhealthy::decode("it is well, and waits for `preempt_delay`"), Unhealthy::PreemptDelay);
+    let faults = [UNTRIED, RETURNS, HELD_OUT, "refused"].map(|reason| Unhealthy::decode(reason).is_fault());
+    assert_eq!(faults, [false, false, true, true]);
+}

@@ -1,0 +1,222 @@
+//! The wording of conditions.
+
+use std::fmt;
+
+use super::{Condition, Excluded, Failover, Unhealthy, hold};
+
+/// A condition in words.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Text {
+    /// What has happened, and to which object.
+    pub what: String,
+    /// What to do about it. The status groups conditions with the same advice, so it rarely names the object.
+    pub advice: String,
+}
+
+impl Text {
+    pub(super) fn new(what: impl Into<String>, advice: impl Into<String>) -> Self {
+        Text { what: what.into(), advice: advice.into() }
+    }
+}
+
+pub(super) const APPLY_CONFIG: &str = "run `onemac apply` on a host that has the correct config file; if that is refused, \
+    copy the file to the other hosts and run `systemctl restart onemac` on them";
+
+impl Condition {
+    pub fn text(&self) -> Text {
+        match self {
+            Self::Held { reason, context, .. } => hold::text(reason, context),
+            Self::LeaseExpired => Text::new(
+                "the lease has expired, so this host is not accepting VIP traffic",
+                "its heartbeats are not being sent or not being acknowledged; check the gossip network and the agent's log",
+            ),
+            Self::NoAgreement { hosts } => Text::new(
+                format!(
+                    "this host disagrees with {} about the cluster membership, and cannot take over slices until they agree",
+                    if hosts.is_empty() { "the other hosts".into() } else { hosts.join(", ") }
+                ),
+                "compare the output of `onemac status` on those hosts",
+            ),
+            Self::HostDown { host, silent_s, partitioned, serving } => Text::new(
+                format!("host {host} is down: no heartbeat for {silent_s} s"),
+                host_down_advice(*partitioned, *serving),
+            ),
+            Self::NeverSeen { hosts } => Text::new(
+                format!("no heartbeat has been received from {} since this agent started", hosts.join(", ")),
+                "start the agent there, or check for a firewall that blocks the gossip port",
+            ),
+            Self::Joining { hosts } => Text::new(
+                format!("{} still joining the cluster and not serving clients yet", are(hosts)),
+                "if this persists, run `onemac status` there to see why",
+            ),
+            Self::SlowPeers { delays_ms } => {
+                let delays: Vec<String> =
+                    delays_ms.iter().map(|(host, ms)| format!("{host} ({ms} ms)")).collect();
+                Text::new(
+                    format!("{} responding to heartbeats too slowly to serve clients", are(&delays)),
+                    "check the load on that host, and its switch port and transmit queues for congestion",
+                )
+            }
+            Self::CannotReceive { hosts } => Text::new(
+                format!(
+                    "{} sending heartbeats but not receiving any traffic, and therefore not serving clients",
+                    are(hosts)
+                ),
+                "check the cable, switch port and VLAN of that host",
+            ),
+            Self::SmallMtu { hosts } => Text::new(
+                format!(
+                    "frames larger than 500 bytes do not reach {}, so large client packets are lost too",
+                    hosts.join(", ")
+                ),
+                "check the MTU of that host's interface and of its switch port",
+            ),
+            Self::NotOnSegment { hosts, interface } => Text::new(
+                format!(
+                    "{} reachable by gossip but not at layer 2 on {interface}, so clients may not reach every host",
+                    are(hosts)
+                ),
+                "check the switch and VLAN configuration: all hosts must be on the same layer 2 segment",
+            ),
+            Self::ProtocolMismatch { hosts } => Text::new(
+                format!(
+                    "{} using an incompatible protocol version and will not serve while this host does",
+                    are(hosts)
+                ),
+                "upgrade all hosts to the same release",
+            ),
+            Self::SecretMismatch { hosts } => Text::new(
+                format!(
+                    "messages from {} fail authentication because the cluster secret differs",
+                    hosts.join(", ")
+                ),
+                "copy the correct secret file there, then run `systemctl restart onemac` there",
+            ),
+            Self::RejectedDatagrams { forged, replayed, unknown, last_sender } => Text::new(
+                format!(
+                    "this host has rejected gossip datagrams: {forged} failed authentication, {replayed} were replayed and \
+                     {unknown} came from unknown addresses{}",
+                    last_sender
+                        .as_ref()
+                        .map(|address| format!(" (most recently {address})"))
+                        .unwrap_or_default()
+                ),
+                "check whether a foreign host is sending to the gossip port, or a cluster host is sending from an address \
+                 other than its `gossip` address",
+            ),
+            Self::UndecodableMessages { count } => Text::new(
+                format!("this host could not decode {count} authenticated messages from other hosts"),
+                "run the same version of onemac on all hosts",
+            ),
+            Self::ConfigMismatch { hosts, keys } => Text::new(
+                format!("{} running with a different configuration{}", are(hosts), differing(keys)),
+                APPLY_CONFIG,
+            ),
+            Self::UnlistedHosts { hosts, keys } => Text::new(
+                format!(
+                    "{} running with a different configuration{} and not listed in this host's",
+                    are(hosts),
+                    differing(keys)
+                ),
+                "add the missing hosts to the config file and run `onemac apply`, or stop their agents",
+            ),
+            Self::ConfigPendingOnPeers { hosts } => Text::new(
+                format!("a new configuration is pending: it has not been loaded on {}", hosts.join(", ")),
+                "copy the config file there and run `onemac reload` there; the old configuration stays active until then",
+            ),
+            Self::ConfigPendingHere { hosts } => Text::new(
+                format!("a new configuration has been loaded on {}, but not on this host", hosts.join(", ")),
+                "copy the config file to this host and run `onemac reload`; the old configuration stays active until then",
+            ),
+            Self::ServiceUnserved { service } => Text::new(
+                format!("no host is serving {service}, so its clients get no reply"),
+                "`onemac status` shows the reason for each host; put one back in service with `onemac resume` or \
+                 `onemac weight`, or fix the service on one of them",
+            ),
+            Self::LastResort { host, service, excluded } => Text::new(
+                format!(
+                    "{host} is still serving {service} although it {excluded}, because no other host is available"
+                ),
+                "start another host, put one back in service with `onemac resume` or `onemac weight`, or fix the service on one",
+            ),
+            Self::ServiceUnhealthy { service, host, reason, failover } => Text::new(
+                format!("service {service} is unhealthy on {host}: {}", Unhealthy::decode(reason)),
+                unhealthy_advice(*failover),
+            ),
+            Self::RealServerUnhealthy { service, server, reason } => Text::new(
+                format!(
+                    "real server {server} of service {service} is unhealthy: {}",
+                    Unhealthy::decode(reason)
+                ),
+                "check the real server; new connections go to the other servers until it recovers (see `onemac backend list`)",
+            ),
+        }
+    }
+}
+
+/// Completes a sentence that starts with a host.
+impl fmt::Display for Excluded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Leaving => "is leaving the cluster",
+            Self::Drained => "is drained",
+            Self::ZeroWeight => "has weight 0",
+        })
+    }
+}
+
+/// Returns the display name of a host's `state` in the status.
+pub fn host_state(state: &str) -> &str {
+    if state == "gone" { "down" } else { state }
+}
+
+/// Returns the display name of `about.state` in the status.
+pub fn subject_state(state: &str) -> &str {
+    match state {
+        "ill" => "unhealthy",
+        "served by no host" => "not served by any host",
+        state => host_state(state),
+    }
+}
+
+pub(super) fn host_down_advice(partitioned: bool, serving: bool) -> &'static str {
+    match (partitioned, serving) {
+        (true, true) => {
+            "if those hosts are still running, the network is partitioned and both sides may be serving (split brain); restore \
+             connectivity between the hosts first"
+        }
+        (true, false) => {
+            "if those hosts are still running, the network is partitioned; restore connectivity between the hosts first"
+        }
+        (false, true) => {
+            "its clients have failed over to the remaining hosts; check the machine, its agent and its network (if the agent is \
+             running, the network is partitioned)"
+        }
+        (false, false) => "check that machine, its agent and its network",
+    }
+}
+
+fn unhealthy_advice(failover: Failover) -> &'static str {
+    match failover {
+        Failover::Moved => {
+            "check the service on that host; its clients have moved to healthy hosts and will move back when the health check \
+             passes"
+        }
+        Failover::HealthyHostDrained => {
+            "the only healthy host is drained, so clients still go to unhealthy hosts; run `onemac resume` on the drained host"
+        }
+        Failover::NoHealthyHost => {
+            "no host is healthy, so clients still go to the unhealthy hosts; fix the service on at least one host"
+        }
+        Failover::Unserved => "no host is serving its clients; fix the service on at least one host",
+    }
+}
+
+/// Returns "a is" or "a, b are".
+pub(super) fn are(hosts: &[String]) -> String {
+    format!("{} {}", hosts.join(", "), if hosts.len() == 1 { "is" } else { "are" })
+}
+
+pub(super) fn differing(keys: &[String]) -> String {
+    if keys.is_empty() { String::new() } else { format!(" (differing keys: {})", keys.join(", ")) }
+}

@@ -1,0 +1,56 @@
+//! Conditions of hosts whose configurations differ.
+
+use std::collections::BTreeSet;
+
+use onemac_core::node::HostStatus;
+use onemac_decisions::definitions::differing;
+
+use super::{Detector, about_hosts};
+use crate::conditions::Condition;
+
+impl Detector<'_> {
+    pub(super) fn config_mismatches(&self) -> Vec<Condition> {
+        let listed = self.peer_names(|host| {
+            host.alive && self.has_other_config(host) && !self.is_named_by_hold(&host.name)
+        });
+        let unlisted = self.snapshot.agent.outsiders().map(|(host, _)| host.clone());
+        let unlisted = unlisted.filter(|host| !self.is_named_by_hold(host)).collect();
+        let conditions = [
+            about_hosts(listed, |hosts| Condition::ConfigMismatch {
+                keys: self.differing_keys(&hosts),
+                hosts,
+            }),
+            about_hosts(unlisted, |hosts| Condition::UnlistedHosts {
+                keys: self.differing_keys(&hosts),
+                hosts,
+            }),
+        ];
+        conditions.into_iter().flatten().collect()
+    }
+
+    pub(super) fn pending_config(&self) -> Vec<Condition> {
+        let agent = self.snapshot.agent;
+        let behind = agent.staged().map(|(_, hosts)| Vec::from_iter(hosts)).unwrap_or_default();
+        let (active, staged) = (agent.definition(), agent.staged().map(|(id, _)| id));
+        let is_unknown = |id| id != active && Some(id) != staged;
+        let ahead = self.peer_names(|host| host.alive && host.report.staged.is_some_and(is_unknown));
+        let conditions = [
+            about_hosts(behind, |hosts| Condition::ConfigPendingOnPeers { hosts }),
+            about_hosts(ahead, |hosts| Condition::ConfigPendingHere { hosts }),
+        ];
+        conditions.into_iter().flatten().collect()
+    }
+
+    pub(super) fn has_other_config(&self, host: &HostStatus) -> bool {
+        host.report.definition != self.snapshot.agent.definition()
+    }
+
+    /// Returns the config keys in which any of these hosts differs from this one.
+    pub(super) fn differing_keys(&self, hosts: &[String]) -> Vec<String> {
+        let agent = self.snapshot.agent;
+        let keys = hosts
+            .iter()
+            .flat_map(|host| differing(&agent.definitions.named().keys, &agent.more_of(host).keys));
+        keys.collect::<BTreeSet<&str>>().into_iter().map(String::from).collect()
+    }
+}

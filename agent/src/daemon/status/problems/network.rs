@@ -1,0 +1,43 @@
+//! Conditions of the links between hosts.
+
+use onemac_core::node::HostStatus;
+
+use super::{Detector, Snapshot, about_hosts};
+use crate::conditions::Condition;
+
+/// Peers send a frame on the VIP's segment with every heartbeat. Losing this many in a row is not chance.
+const MISSED_FRAMES: u32 = 100;
+
+impl Detector<'_> {
+    pub(super) fn link_faults(&self) -> Vec<Condition> {
+        let Snapshot { now, agent, context, .. } = *self.snapshot;
+        let small_mtu = agent.exchange.narrow(now).map(String::from).collect();
+        let limit = context.definition.timing.heartbeat * MISSED_FRAMES;
+        let can_tell = self.is_serving() && now.since(agent.started) > limit;
+        let sends_no_frames =
+            |host: &HostStatus| agent.exchange.frame_heard(&host.name).is_none_or(|at| now.since(at) > limit);
+        let elsewhere = self.peer_names(|host| can_tell && host.alive && sends_no_frames(host));
+        let interface = context.host.interface.clone();
+        let conditions = [
+            about_hosts(small_mtu, |hosts| Condition::SmallMtu { hosts }),
+            about_hosts(elsewhere, |hosts| Condition::NotOnSegment { hosts, interface }),
+        ];
+        conditions.into_iter().flatten().collect()
+    }
+
+    pub(super) fn rejected_messages(&self) -> Vec<Condition> {
+        let Snapshot { agent, transports, .. } = *self.snapshot;
+        let [forged, replayed, unknown, undecodable] = transports.refusals.of_late();
+        let mut conditions = Vec::new();
+        // Hosts that are missing from the configuration send from unknown addresses, and have a condition of their own.
+        if replayed > 0 || unknown > 0 && agent.outsiders().next().is_none() {
+            let last_sender =
+                transports.socket.stranger().filter(|_| unknown > 0).map(|address| address.to_string());
+            conditions.push(Condition::RejectedDatagrams { forged, replayed, unknown, last_sender });
+        }
+        if undecodable > 0 {
+            conditions.push(Condition::UndecodableMessages { count: undecodable });
+        }
+        conditions
+    }
+}
