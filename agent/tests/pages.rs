@@ -212,7 +212,8 @@ fn index_links_to_every_page() {
     }
 }
 
-/// Runs the README's commands on two hosts with nginx, and compares the output that it quotes with the real output.
+/// Runs the README's commands on two hosts with nginx, and compares the output that it quotes with the real output. The same
+/// cluster then runs the how-to guides that `test-env/package` does not cover.
 #[test]
 #[ignore = "needs root"]
 fn readme_quick_start_works() {

@@ -1,4 +1,4 @@
-"""The network of the README's quick start, built from namespaces: two hosts, a switch, and a router with clients behind it."""
+"""The network of the README's quick start, built from namespaces: hosts, a switch, and a router with clients behind it."""
 
 import contextlib
 import os
@@ -9,7 +9,10 @@ import subprocess
 import time
 from collections.abc import Callable
 
-ADDRESSES = {"router": "192.0.2.1", "web1": "192.0.2.11", "web2": "192.0.2.12"}
+ADDRESSES = {"router": "192.0.2.1", "web1": "192.0.2.11", "web2": "192.0.2.12", "real1": "192.0.2.21", "real2": "192.0.2.22"}
+VIP = "192.0.2.80"
+# The secret, and so the client hash, is random. With this many clients, every server is sure to get some.
+CLIENTS = [f"198.51.100.{number}" for number in range(1, 49)]
 CLIENT_NETWORK = "198.51.100.0/24"
 # Generous, because a busy machine must not make the test fail.
 TIMEOUT_S = 90
@@ -116,3 +119,16 @@ class Lab:
         # The link goes down first, so that the dying processes cannot notify anyone.
         self.switch.run(f"ip link set port{self.machines[name].init} down")
         self.machines[name].power_off()
+
+    def boot_web_server(self, name: str) -> Machine:
+        """Boots a machine with an nginx that replies with the machine's name."""
+        machine = self.boot(name)
+        machine.run("hostname > /var/www/html/index.html")
+        machine.start("nginx")
+        return machine
+
+    def wait_until_served_by(self, hosts: set[str]) -> None:
+        """Waits until every client gets a reply, and the replies come from exactly these hosts."""
+        fetch = f"curl --silent --max-time 2 --interface $client http://{VIP}/"
+        loop = f"for client in {' '.join(CLIENTS)}; do {fetch} || {{ echo none; break; }}; done"
+        wait_for(f"replies from {sorted(hosts)}", lambda: set(self.machines["router"].run(loop).split()) == hosts)

@@ -3,6 +3,7 @@
 
 The config file and the commands are read from the README. The script fails if a command fails, if clients are not
 served as the README says, or if the quoted `onemac status` output differs from the real output.
+It then runs two of the how-to guides on the same cluster (see guides.py).
 With --write, it instead updates that output in the README and draws docs/failover.svg.
 
 The hosts have no systemd, apt or sshd, so those commands are emulated here. test-env/package tests the real package
@@ -23,13 +24,11 @@ import tempfile
 import time
 
 import chart
-from lab import TIMEOUT_S, Lab, Machine, wait_for
+import guides
+from lab import CLIENTS, TIMEOUT_S, VIP, Lab, Machine
 
 TOOLS = pathlib.Path(__file__).resolve().parent
 README = TOOLS.parent.parent / "README.md"
-VIP = "192.0.2.80"
-# The secret, and so the client hash, is random. With this many clients, both hosts are sure to get some.
-CLIENTS = [f"198.51.100.{number}" for number in range(1, 33)]
 CHARTED_CLIENTS = CLIENTS[:12]
 BOTH = {"web1", "web2"}
 # The first line of a block of commands says where to run it.
@@ -50,13 +49,6 @@ def execute(lab: Lab, machine: Machine, line: str) -> None:
             machine.run(f"cp -p {' '.join(files)} {directory.replace('/etc/onemac', str(lab.machines[host].etc))}")
         case _:
             machine.run(line)
-
-
-def wait_until_served_by(lab: Lab, hosts: set[str]) -> None:
-    """Waits until every client gets a reply, and the replies come from exactly these hosts."""
-    fetch = f"curl --silent --max-time 2 --interface $client http://{VIP}/"
-    loop = f"for client in {' '.join(CLIENTS)}; do {fetch} || {{ echo none; break; }}; done"
-    wait_for(f"replies from {sorted(hosts)}", lambda: set(lab.machines["router"].run(loop).split()) == hosts)
 
 
 def normalise(status: str) -> list[str]:
@@ -85,7 +77,7 @@ def quick_start(lab: Lab, write: bool) -> None:
         if language == "yaml":
             (lab.machines["web1"].etc / "cluster.yaml").write_text(body)
         elif language == "console":
-            wait_until_served_by(lab, {host for host in BOTH if "nginx" in lab.machines[host].services})
+            lab.wait_until_served_by({host for host in BOTH if "nginx" in lab.machines[host].services})
             host, command = first.split("# ")
             outputs += 1
             if write:
@@ -101,23 +93,16 @@ def quick_start(lab: Lab, write: bool) -> None:
                     execute(lab, lab.machines[host], line)
     if outputs != 2:
         raise SystemExit(f"expected the README to quote two outputs, but found {outputs}")
-    wait_until_served_by(lab, BOTH)
+    lab.wait_until_served_by(BOTH)
     if write:
         README.write_text(readme)
 
 
-def restart_web2(lab: Lab) -> None:
-    web2 = lab.boot("web2")
-    web2.run("hostname > /var/www/html/index.html")
-    web2.start("nginx")
-    web2.start("onemac")
-
-
 def check_failover(lab: Lab) -> None:
     lab.cut_power("web2")
-    wait_until_served_by(lab, {"web1"})
-    restart_web2(lab)
-    wait_until_served_by(lab, BOTH)
+    lab.wait_until_served_by({"web1"})
+    lab.boot_web_server("web2").start("onemac")
+    lab.wait_until_served_by(BOTH)
 
 
 def record_failover(lab: Lab) -> str:
@@ -129,7 +114,7 @@ def record_failover(lab: Lab) -> str:
         lab.cut_power("web2")
         time.sleep(3.5)
         events.append((time.monotonic(), "web2 starts again"))
-        restart_web2(lab)
+        lab.boot_web_server("web2").start("onemac")
         time.sleep(3.5)
         samples = json.loads(clients.communicate()[0])
     return chart.draw(samples, events)
@@ -157,6 +142,8 @@ def main() -> None:
                 (TOOLS.parent / "failover.svg").write_text(record_failover(lab))
             else:
                 check_failover(lab)
+                guides.change_the_configuration(lab)
+                guides.director_mode(lab)
         except SystemExit:
             for log in sorted(directory.glob("*.log")):
                 print(f"--- {log.name}", *log.read_text().splitlines()[-20:], sep="\n", flush=True)

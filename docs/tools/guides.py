@@ -1,0 +1,60 @@
+"""Runs the fenced commands of two how-to guides on the quick start's cluster. test-env/package runs the indented ones."""
+
+import json
+import pathlib
+import re
+import textwrap
+
+from lab import Lab, wait_for
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+REAL_SERVERS = {"real1", "real2"}
+
+
+def blocks(guide: str, language: str) -> list[str]:
+    page = (ROOT / "docs/how-to" / guide).read_text()
+    return [textwrap.dedent(block) for block in re.findall(rf"```{language}\n(.*?) *```", page, re.DOTALL)]
+
+
+def commands(guide: str) -> list[str]:
+    return "".join(blocks(guide, "sh")).splitlines()
+
+
+def change_the_configuration(lab: Lab) -> None:
+    web1, web2 = lab.machines["web1"], lab.machines["web2"]
+    edit, apply = commands("change-the-configuration.md")
+    web1.run(edit.replace("editor", "sed -i 's/name: web2,/name: web2, weight: 3,/'"))
+    # The default path is spelt out so that the lab can redirect it.
+    web1.run(f"{apply} /etc/onemac/cluster.yaml")
+
+    def weights() -> list[int]:
+        return [host["weight"] for host in json.loads(web2.run("onemac status --json"))["hosts"]]
+
+    wait_for("the new weight on web2", lambda: weights() == [1, 3])
+    web2.run("test -e /etc/onemac/cluster.yaml.former")
+
+
+def director_mode(lab: Lab) -> None:
+    web1, web2 = lab.machines["web1"], lab.machines["web2"]
+    (services,) = blocks("director-mode.md", "yaml")
+    enable, reload, show, drain, restore = commands("director-mode.md")
+    config = (web1.etc / "cluster.yaml").read_text().split("services:\n")[0] + services
+
+    # There is no systemd here, so the unit's command is run directly.
+    template, service = enable.removeprefix("systemctl enable --now ").split("@")
+    unit = (ROOT / "examples/systemd" / f"{template}@.service").read_text()
+    (start,) = re.findall(r"^ExecStart=/usr/sbin/(.*)", unit, re.MULTILINE)
+    for name in REAL_SERVERS:
+        server = lab.boot_web_server(name)
+        (server.etc / "server.yaml").write_text(config)
+        server.run(start.replace("%i", service))
+
+    for host in web1, web2:
+        (host.etc / "cluster.yaml").write_text(config)
+        host.run(reload)
+    lab.wait_until_served_by(REAL_SERVERS)
+    web1.run(show)
+    web1.run(drain)
+    lab.wait_until_served_by({"real2"})
+    web1.run(restore)
+    lab.wait_until_served_by(REAL_SERVERS)
