@@ -51,3 +51,8 @@ fn is_link_local(address: IpAddr) -> bool {
 pub(crate) const fn family(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "IPv4" } else { "IPv6" }
 }
+
+/// Length of an address in bits, which is also the length of a host prefix.
+pub(crate) const fn bits(address: IpAddr) -> u8 {
+    if address.is_ipv4() { 32 } else { 128 }
+}

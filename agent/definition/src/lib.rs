@@ -45,8 +45,9 @@ pub use keywords::{
 pub use limits::*;
 pub use mac::{MacAddr, MacParseError};
 pub use model::{
-    Backends, Check, CheckKind, ConnectionSync, Definition, Gateway, Host, IpvsTimeouts, Metrics, Netmask,
-    PortRange, Quorum, Server, ServerAddress, Service, ServiceHost, Sorry, Timing, TlsOptions, Tunnel,
+    Backends, Check, CheckKind, ClientCertificate, ConnectionSync, Definition, Gateway, Host, IpvsTimeouts,
+    Metrics, Netmask, PortRange, Quorum, Server, ServerAddress, Service, ServiceHost, Sorry, Timing,
+    TlsOptions, Tunnel,
 };
 pub use not_yet::NotYet;
 pub use notes::Note;

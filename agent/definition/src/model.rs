@@ -1,5 +1,6 @@
 //! The definition as data. All values have passed validation; only keys without a default are optional.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -21,6 +22,8 @@ pub struct Definition {
     pub secret_file: PathBuf,
     /// The shared addresses in the order of the file, 1 to 64, none twice.
     pub vips: Vec<IpAddr>,
+    /// Prefix lengths of the VIPs that were written with one. Host prefixes (`/32` and `/128`) are the default and are not stored.
+    pub vip_prefixes: BTreeMap<IpAddr, u8>,
     /// The cluster MAC address; `auto` is already resolved.
     pub mac: MacAddr,
     /// Way in which frames reach every host.
@@ -53,6 +56,11 @@ pub struct Definition {
 }
 
 impl Definition {
+    /// The prefix length of a VIP: the configured one, or else 32 for IPv4 and 128 for IPv6.
+    #[must_use]
+    pub fn prefix_length(&self, vip: IpAddr) -> u8 {
+        self.vip_prefixes.get(&vip).copied().unwrap_or(crate::address::bits(vip))
+    }
     /// Whether this is the gossip address of a host.
     #[must_use]
     pub fn is_host(&self, address: IpAddr) -> bool {
@@ -132,6 +140,8 @@ pub struct Host {
     pub interface: String,
     /// Share of the slices in proportion to the other weights, 0 to 100.
     pub weight: u8,
+    /// Whether this host accepts a configuration that `onemac apply` sends from another host.
+    pub accept_apply: bool,
 }
 
 /// Ports first to last, both included.
@@ -350,11 +360,22 @@ pub struct TlsOptions {
     pub ca: Option<PathBuf>,
     /// Whether the certificate is verified at all.
     pub verify: bool,
+    /// The certificate to present if the server requests one.
+    pub client: Option<ClientCertificate>,
+}
+
+/// The files of a TLS client certificate. Relative paths start at the directory of the config file.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct ClientCertificate {
+    /// A PEM file with the certificate, followed by any intermediate certificates.
+    pub cert: PathBuf,
+    /// A PEM file with the unencrypted private key; `None` if the key is in `cert`.
+    pub key: Option<PathBuf>,
 }
 
 impl Default for TlsOptions {
     fn default() -> Self {
-        Self { name: None, ca: None, verify: true }
+        Self { name: None, ca: None, verify: true, client: None }
     }
 }
 

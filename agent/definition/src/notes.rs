@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use crate::keywords::Mode;
-use crate::model::{Definition, PortRange, Service};
+use crate::keywords::{Mode, Partition};
+use crate::model::{CheckKind, Definition, PortRange, Service};
 
 /// A gap, and the remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,12 +44,27 @@ impl Definition {
         let companions = companions
             .map(|it| Note { what: format!("service {}: {}", it.service, it.why), advice: it.advice });
         companions
+            .chain(self.two_host_majority())
             .chain(self.writers())
             .chain(self.unchecked())
+            .chain(self.unprivileged_signals())
             .chain(self.ways_out())
             .chain(self.size())
             .chain(self.many_servers())
             .collect()
+    }
+
+    /// A tie goes to the host whose name sorts first, so with two hosts the other one never has a quorum by itself.
+    fn two_host_majority(&self) -> Option<Note> {
+        let ([a, b], Partition::Majority) = (&self.hosts[..], self.partition) else { return None };
+        let (first, second) = if a.name < b.name { (&a.name, &b.name) } else { (&b.name, &a.name) };
+        Some(Note {
+            what: format!(
+                "`partition: majority` with two hosts cannot survive the loss of {first}, the first host by name: {second} has no \
+                 quorum on its own and stops serving"
+            ),
+            advice: "add a third host with `weight: 0` as a witness, or use `partition: serve`".into(),
+        })
     }
 
     /// Each slice of each service is an element in the kernel, which examines all of them at each move.
@@ -91,6 +106,23 @@ impl Definition {
             })
         };
         self.services.iter().filter_map(writer)
+    }
+
+    /// `killall -0` is a common check in keepalived, but only root may signal the process of another user.
+    fn unprivileged_signals(&self) -> impl Iterator<Item = Note> {
+        self.services.iter().filter_map(|service| {
+            let CheckKind::Exec { command, user: None } = &service.check.as_ref()?.kind else { return None };
+            let words = || command.iter().flat_map(|argument| argument.split_whitespace());
+            let mut programs = words().filter_map(|word| word.rsplit('/').next());
+            let program = programs.find(|program| matches!(*program, "kill" | "killall" | "pkill"))?;
+            words().any(|word| word == "-0").then(|| Note {
+                what: format!(
+                    "service {}: the check runs `{program} -0` as the user nobody, so it fails for a process of any other user",
+                    service.name
+                ),
+                advice: "add `user: root` (or the user of the process) to the check, or use `pgrep` or `pidof`".into(),
+            })
+        })
     }
 
     /// A router whose way out is cut goes on taking clients, unless a check tells.

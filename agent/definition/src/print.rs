@@ -21,7 +21,7 @@ impl Definition {
         let mut out = Out::default();
         out.line(0, "cluster", text(&self.cluster));
         out.line(0, "secret_file", text(&self.secret_file.to_string_lossy()));
-        out.line(0, "vips", list(self.vips.iter().map(|vip| address(*vip))));
+        out.line(0, "vips", list(self.vips.iter().map(|ip| vip(*ip, self.vip_prefixes.get(ip).copied()))));
         out.line(0, "mac", format!("\"{}\"", self.mac));
         out.line(0, "link", self.link);
         out.line(0, "slices", self.slices);
@@ -101,6 +101,7 @@ impl Out {
         self.line(4, "gossip", format_args!("\"{}\"", host.gossip));
         self.line(4, "interface", text(&host.interface));
         self.line(4, "weight", host.weight);
+        self.some(4, "accept_apply", (!host.accept_apply).then_some(false));
     }
 
     fn service(&mut self, service: &Service, affinity: Affinity) {
@@ -302,6 +303,10 @@ impl Flow {
     fn tls(&mut self, tls: &TlsOptions) {
         self.some("ca", tls.ca.as_ref().map(|ca| text(&ca.to_string_lossy())));
         self.some("verify", (!tls.verify).then_some(false));
+        if let Some(client) = &tls.client {
+            self.key("client_cert", text(&client.cert.to_string_lossy()));
+            self.some("client_key", client.key.as_ref().map(|key| text(&key.to_string_lossy())));
+        }
     }
 
     fn end(self) -> String {
@@ -362,6 +367,14 @@ fn words(words: &[String]) -> String {
 
 fn list(items: impl Iterator<Item = String>) -> String {
     format!("[{}]", items.collect::<Vec<_>>().join(", "))
+}
+
+fn vip(vip: IpAddr, prefix_length: Option<u8>) -> String {
+    match prefix_length {
+        None => address(vip),
+        Some(length) if vip.is_ipv6() => format!("\"{vip}/{length}\""),
+        Some(length) => format!("{vip}/{length}"),
+    }
 }
 
 fn address(address: IpAddr) -> String {

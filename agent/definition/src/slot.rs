@@ -43,6 +43,11 @@ impl<'n> Slot<'n> {
         sink.report(self.at, format!("{} {what}", self.label)).expected(self.expected)
     }
 
+    /// Reports a value that is valid by itself but conflicts with another, so that listing the valid values would not help.
+    pub(crate) fn conflict<'s>(&self, sink: &'s mut Sink, what: impl Display) -> &'s mut Draft {
+        sink.report(self.at, format!("{} {what}", self.label))
+    }
+
     /// Reports a scalar that is not what was expected.
     pub(crate) fn wrong_text<'s>(&self, sink: &'s mut Sink, text: &str) -> &'s mut Draft {
         self.wrong(sink, format_args!("is {}", shown(text)))

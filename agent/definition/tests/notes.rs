@@ -94,3 +94,31 @@ fn more_real_servers_than_were_tried_are_told() {
     };
     assert_eq!((is_told(10), is_told(11)), (false, true));
 }
+
+#[test]
+fn majority_with_two_hosts_suggests_a_witness() {
+    let note = |text: String| accept(&text).notes().into_iter().find(|note| note.advice.contains("witness"));
+    let pair = format!("partition: majority\n{TWO_HOSTS}");
+    assert!(note(pair.clone()).is_some_and(|note| note.what.contains("the loss of ns1")));
+    // The tie goes by name, not by the order in the file.
+    assert!(note(pair.replace("ns1", "ns3")).is_some_and(|note| note.what.contains("the loss of ns2")));
+    let witness = "- { name: ns3, gossip: \"192.0.2.13:7946\", interface: eth0, weight: 0 }\n";
+    assert_eq!(note(pair + witness), None);
+    assert_eq!(note(TWO_HOSTS.to_owned()), None);
+}
+
+#[test]
+fn signal_check_without_a_user_is_noted() {
+    let is_noted = |keys: &str| {
+        let service = format!("services: [{{ name: web, ports: [80], check: {{ type: exec, {keys} }} }}]\n");
+        accept(&format!("{TWO_HOSTS}{service}"))
+            .notes()
+            .iter()
+            .any(|note| note.advice.contains("`user: root`"))
+    };
+    assert!(is_noted("command: [/usr/bin/killall, -0, haproxy]"));
+    assert!(is_noted("command: [/bin/sh, -c, 'kill -0 $(cat /run/haproxy.pid)']"));
+    assert!(!is_noted("command: [/usr/bin/killall, -0, haproxy], user: root"));
+    assert!(!is_noted("command: [/usr/bin/curl, -0, localhost]"));
+    assert!(!is_noted("command: [/usr/bin/pgrep, haproxy]"));
+}

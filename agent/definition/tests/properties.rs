@@ -52,7 +52,13 @@ fn hosts() -> BoxedStrategy<Vec<Host>> {
                     let reserved =
                         ["lo", ".", "..", "all", "default", "onemac0"].contains(&interface.as_str());
                     let interface = if reserved { "eth0".to_owned() } else { interface };
-                    Host { name, gossip: SocketAddr::new(ip, port), interface, weight }
+                    Host {
+                        name,
+                        gossip: SocketAddr::new(ip, port),
+                        interface,
+                        weight,
+                        accept_apply: port % 2 == 0,
+                    }
                 })
                 .collect();
             hosts[0].weight = hosts[0].weight.max(1);
@@ -66,12 +72,14 @@ fn line_of_text() -> impl Strategy<Value = String> {
 }
 
 fn tls() -> BoxedStrategy<TlsOptions> {
-    let ca = option::of("\\PC{0,20}[^\\pC\\pZ]".prop_map(PathBuf::from));
-    prop_oneof![
+    let path = || "\\PC{0,20}[^\\pC\\pZ]".prop_map(PathBuf::from);
+    let trust = prop_oneof![
         Just(TlsOptions { verify: false, ..TlsOptions::default() }),
-        ca.prop_map(|ca| TlsOptions { ca, ..TlsOptions::default() }),
-    ]
-    .boxed()
+        option::of(path()).prop_map(|ca| TlsOptions { ca, ..TlsOptions::default() }),
+    ];
+    let client = (path(), option::of(path()))
+        .prop_map(|(cert, key)| onemac_definition::ClientCertificate { cert, key });
+    (trust, option::of(client)).prop_map(|(trust, client)| TlsOptions { client, ..trust }).boxed()
 }
 
 fn http_check() -> BoxedStrategy<CheckKind> {
@@ -407,6 +415,11 @@ fn extras() -> BoxedStrategy<Extras> {
     (metrics, keyword::<Xdp>(), prop_oneof![Just(Vec::new()), command()], sync, timeouts).boxed()
 }
 
+/// A prefix length that is valid for this VIP, for about half of the values of `choice`.
+fn prefix(vip: IpAddr, choice: u32) -> Option<(IpAddr, u8)> {
+    (choice > 256).then_some((vip, if vip.is_ipv4() { 31 } else { 64 }))
+}
+
 fn definition() -> impl Strategy<Value = Definition> {
     let vips =
         btree_set(address(), 1..6).prop_map(|vips: BTreeSet<IpAddr>| vips.into_iter().collect::<Vec<_>>());
@@ -429,6 +442,7 @@ fn definition() -> impl Strategy<Value = Definition> {
                         cluster: names.0,
                         secret_file: names.1.into(),
                         vips: vips.clone(),
+                        vip_prefixes: vips.iter().step_by(2).filter_map(|vip| prefix(*vip, slices)).collect(),
                         mac,
                         link,
                         slices,

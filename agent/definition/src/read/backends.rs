@@ -180,7 +180,7 @@ fn netmask(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Ne
 }
 
 /// Length of a mask's prefix, if the mask is one of at least 1 bit.
-fn prefix_length(mask: Ipv4Addr) -> Option<u8> {
+pub(super) fn prefix_length(mask: Ipv4Addr) -> Option<u8> {
     let ones = mask.to_bits().leading_ones();
     (ones + mask.to_bits().trailing_zeros() == 32 && ones > 0).then(|| u8::try_from(ones).ok()).flatten()
 }

@@ -64,8 +64,11 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
             slot.number(0..=u32::from(MAX_WEIGHT), sink).and_then(|weight| u8::try_from(weight).ok())
         });
         weights.push(weight);
-        if let (Some(name), Some(gossip), Some(interface), Some(weight)) = (name, gossip, interface, weight) {
-            read.hosts.push(Host { name, gossip: gossip.value, interface, weight });
+        let accept_apply = optional(host.get("accept_apply"), true, |slot| slot.boolean(sink));
+        if let (Some(name), Some(gossip), Some(interface), Some(weight), Some(accept_apply)) =
+            (name, gossip, interface, weight, accept_apply)
+        {
+            read.hosts.push(Host { name, gossip: gossip.value, interface, weight, accept_apply });
         }
     }
     if !weights.is_empty() && weights.iter().all(|weight| *weight == Some(0)) {

@@ -48,7 +48,7 @@ pub(crate) fn definition(root: &Node, sink: &mut Sink) -> Option<Definition> {
     let top = Fields::open(&slot, &schema::TOP, sink)?;
     let cluster = top.get("cluster").and_then(|slot| name::label(slot, sink));
     let secret_file = top.get("secret_file").and_then(|slot| path(slot, sink));
-    let vips = top.get("vips").map(|slot| vips::read(slot, sink)).unwrap_or_default();
+    let (vips, vip_prefixes) = top.get("vips").map(|slot| vips::read(slot, sink)).unwrap_or_default();
     let link = optional(top.get("link"), Link::Unicast, |slot| slot.keyword(sink));
     let mac = mac::read(top.get("mac"), link, &vips, sink);
     let slices = optional(top.get("slices"), DEFAULT_SLICES, |slot| slices(slot, sink));
@@ -82,6 +82,7 @@ pub(crate) fn definition(root: &Node, sink: &mut Sink) -> Option<Definition> {
         cluster: or(cluster, String::new(), &mut whole),
         secret_file: or(secret_file, PathBuf::new(), &mut whole),
         vips: vips.into_iter().map(|vip| vip.value).collect(),
+        vip_prefixes,
         mac: or(mac, MacAddr::new([0; 6]), &mut whole),
         link: or(link, Link::Unicast, &mut whole),
         slices: or(slices, DEFAULT_SLICES, &mut whole),

@@ -1,20 +1,25 @@
-//! The shared addresses.
+//! The virtual IPs and their prefix lengths.
 
-use std::collections::HashMap;
-use std::net::{IpAddr, SocketAddr};
+use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use crate::address::fault;
+use crate::address::{bits, fault};
 use crate::limits::MAX_VIPS;
 use crate::problem::Sink;
+use crate::read::backends::prefix_length;
 use crate::slot::{At, Slot};
 
-/// Reads the VIPs. Wrong entries are left out; the others keep their order.
-pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Vec<At<IpAddr>> {
-    let entries = slot.list("an IP address such as `192.0.2.53` or `\"2001:db8::53\"`", MAX_VIPS, sink);
+/// Reads the VIPs and their prefix lengths. Invalid entries are left out; the others keep their order.
+pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> (Vec<At<IpAddr>>, BTreeMap<IpAddr, u8>) {
+    let entries = slot.list(
+        "an IP address such as `192.0.2.53`, `192.0.2.53/24` or `\"2001:db8::53\"`",
+        MAX_VIPS,
+        sink,
+    );
     let mut first_lines: HashMap<IpAddr, usize> = HashMap::new();
-    let mut vips = Vec::new();
+    let (mut vips, mut prefixes) = (Vec::new(), BTreeMap::new());
     for entry in entries.unwrap_or_default() {
-        let Some(vip) = entry.address(sink) else { continue };
+        let Some((vip, prefix_length)) = with_prefix(&entry, sink) else { continue };
         if let Some(fault) = fault(vip) {
             let draft = entry.wrong(sink, format_args!("is `{vip}`, {fault}"));
             draft.expected("an address that clients reach");
@@ -34,8 +39,36 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Vec<At<IpAddr>> {
         }
         first_lines.insert(vip, entry.at.line);
         vips.push(entry.with_place(vip));
+        prefixes.extend(prefix_length.map(|length| (vip, length)));
     }
-    vips
+    (vips, prefixes)
+}
+
+/// Reads an address with an optional prefix length. A host prefix is read as none, so that both spellings print the same.
+fn with_prefix(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Option<u8>)> {
+    let text = entry.text(sink)?;
+    let parts = text.split_once('/').and_then(|(address, length)| Some((address.parse().ok()?, length)));
+    let Some((vip, written)) = parts else { return Some((entry.address(sink)?, None)) };
+    let length = written.parse::<u8>().ok().filter(|_| !written.starts_with(['0', '+']));
+    let Some(length) = length.filter(|length| *length <= bits(vip)) else {
+        let draft = entry.wrong_text(sink, text);
+        draft.expected(format!("a prefix length from 1 to {} after the `/`", bits(vip)));
+        if let Some(length) = written.parse::<Ipv4Addr>().ok().and_then(prefix_length) {
+            draft.did_you_mean(format_args!("{vip}/{length}"));
+        }
+        return None;
+    };
+    // A /31 has no broadcast address (RFC 3021).
+    if let IpAddr::V4(v4) = vip
+        && length < 31
+        && v4.to_bits().trailing_ones() >= u32::from(32 - length)
+    {
+        entry
+            .wrong(sink, format_args!("is `{text}`, the broadcast address of its subnet"))
+            .expected("a host address within the subnet");
+        return None;
+    }
+    Some((vip, Some(length).filter(|length| *length < bits(vip))))
 }
 
 /// Reports VIPs that are a host's own address: that host would then answer for the VIP alone, or not at all.

@@ -1,7 +1,7 @@
 # Ten mistakes, each told, in the order of the file.
 cluster: Ns_Ams
 secret_file: secret.key
-vips: [192.0.2.53/24, 192.0.2.54]
+vips: [192.0.2.53/42, 192.0.2.54]
 heartbeat: 100ms
 slices: 1000
 timing:

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use crate::bytes::Bytes;
 use crate::fields::Fields;
 use crate::keywords::{Keyword, Rcode, RecordType};
-use crate::model::{CheckKind, TlsOptions};
+use crate::model::{CheckKind, ClientCertificate, TlsOptions};
 use crate::problem::Sink;
 use crate::read::{argv, name, optional, path};
 use crate::slot::Slot;
@@ -52,7 +52,7 @@ impl Type {
 }
 
 /// Keys that only some types have.
-const OWN_KEYS: [(&str, &[Type]); 18] = {
+const OWN_KEYS: [(&str, &[Type]); 20] = {
     use Type::{Dns, Exec, Http, Https, Smtp, Tcp, Tls, Udp};
     [
         ("port", &[Tcp, Tls, Http, Https, Dns, Udp, Smtp]),
@@ -70,6 +70,8 @@ const OWN_KEYS: [(&str, &[Type]); 18] = {
         ("answer", &[Dns]),
         ("ca", &[Tls, Https]),
         ("verify", &[Tls, Https]),
+        ("client_cert", &[Tls, Https]),
+        ("client_key", &[Tls, Https]),
         ("command", &[Exec]),
         ("user", &[Exec]),
         ("feedback", &[Http, Https, Exec]),
@@ -309,11 +311,21 @@ fn answer(slot: &Slot<'_>, record: Option<RecordType>, sink: &mut Sink) -> Optio
     address.map(|address| address.to_string())
 }
 
-/// `ca` and `verify`; the name is added by the caller.
+/// Reads the TLS options except the server name, which the caller adds.
 fn tls(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<TlsOptions> {
     let verify = optional(check.get("verify"), true, |slot| slot.boolean(sink));
     let ca = optional(check.get("ca"), None, |slot| ca(slot, verify, sink).map(Some));
-    let options = TlsOptions { name: None, ca: ca?, verify: verify? };
+    let cert = optional(check.get("client_cert"), None, |slot| path(slot, sink).map(Some));
+    let key = optional(check.get("client_key"), None, |slot| {
+        if check.get("client_cert").is_none() {
+            slot.conflict(sink, "has no effect without `client_cert`")
+                .hint("add `client_cert` with the path of the certificate, or remove `client_key`");
+        }
+        path(slot, sink).map(Some)
+    });
+    let key = key?;
+    let client = cert?.map(|cert| ClientCertificate { cert, key });
+    let options = TlsOptions { name: None, ca: ca?, verify: verify?, client };
     matches!(kind, Some(Type::Tls | Type::Https)).then_some(options)
 }
 
