@@ -21,7 +21,7 @@ pub fn fault(address: IpAddr) -> Option<&'static str> {
 pub(crate) fn gossip_fault(address: IpAddr) -> Option<&'static str> {
     unusable(address).or_else(|| {
         (address.is_ipv6() && is_link_local(address))
-            .then_some("an IPv6 link-local address, whose zone is another one on every host")
+            .then_some("an IPv6 link-local address, whose zone index differs from host to host")
     })
 }
 
@@ -34,7 +34,7 @@ fn unusable(address: IpAddr) -> Option<&'static str> {
     }
     match address {
         IpAddr::V4(v4) if v4 == Ipv4Addr::BROADCAST => Some("the broadcast address"),
-        IpAddr::V4(v4) if v4.octets()[0] == 0 => Some("an address of 0.0.0.0/8, which no host can have"),
+        IpAddr::V4(v4) if v4.octets()[0] == 0 => Some("an address in the reserved range 0.0.0.0/8"),
         IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some() => Some("an IPv4-mapped address"),
         _ => None,
     }

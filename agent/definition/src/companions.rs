@@ -35,10 +35,10 @@ enum Need {
 use Protocol::{Tcp, Udp};
 
 const PROGRAMS: [Program; 10] = [
-    program("FTP", 21, &[Tcp], Need::Ports("transfers", Tcp)),
-    program("FTP over TLS", 990, &[Tcp], Need::Ports("transfers", Tcp)),
-    program("TFTP", 69, &[Udp], Need::Ports("transfers", Udp)),
-    program("the portmapper", 111, &[Tcp, Udp], Need::Ports("the programs that it knows", Tcp)),
+    program("FTP", 21, &[Tcp], Need::Ports("data transfers", Tcp)),
+    program("FTP over TLS", 990, &[Tcp], Need::Ports("data transfers", Tcp)),
+    program("TFTP", 69, &[Udp], Need::Ports("data transfers", Udp)),
+    program("the portmapper", 111, &[Tcp, Udp], Need::Ports("its RPC services", Tcp)),
     program("RTSP", 554, &[Tcp], Need::Ports("audio and video", Udp)),
     program("SIP", 5060, &[Tcp, Udp], Need::Ports("audio and video", Udp)),
     program("SIP over TLS", 5061, &[Tcp], Need::Ports("audio and video", Udp)),
@@ -83,15 +83,16 @@ impl Definition {
         let program = PROGRAMS.iter().filter(has).find(missing);
         let why = match program {
             Some(Program { name, needs: Need::Ports(what, _), .. }) => {
-                format!("{name} uses other ports for {what}, and these belong to `default`")
+                format!("{name} uses other ports for {what}, which belong to the service `default`")
             }
             Some(Program { name, needs: Need::Tunnel(protocol), .. }) => {
                 let what = protocol.as_str().to_uppercase();
-                format!("{name} also sends {what}, which has no ports and belongs to `default`")
+                format!(
+                    "{name} also sends {what}, which has no ports and therefore belongs to the service `default`"
+                )
             }
             None if service.mode == Mode::Single && service.protocols.contains(&Udp) => {
-                "datagrams that are too large for one packet come in fragments, which belong to `default`"
-                    .to_owned()
+                "large UDP datagrams arrive as IP fragments, which belong to the service `default`".to_owned()
             }
             None => return None,
         };
@@ -100,14 +101,14 @@ impl Definition {
         let advice = match (program, service.mode) {
             (_, Mode::Single) => {
                 let track = if service.track == Track::Sessions { ", track: sessions" } else { "" };
-                format!("write `- {{ name: default, follows: {name}{track} }}`")
+                format!("add `- {{ name: default, follows: {name}{track} }}` to `services`")
             }
             (Some(Program { needs: Need::Tunnel(protocol), .. }), _) => {
                 format!("add `{protocol}` to the `protocols` of {name}")
             }
             _ => format!("add `follows: default` to {name}"),
         };
-        let why = format!("{why}, by which a client has another host");
+        let why = format!("{why}, so that traffic may go to a different host");
         serves.then(|| Companion { service: name.clone(), why, advice })
     }
 

@@ -20,17 +20,15 @@ const TABLE: &[Row] = &[
             let affinity = d.service("default").map_or(d.affinity, |service| service.affinity);
             if d.router && affinity == Affinity::ClientPort { vec!["router".into()] } else { Vec::new() }
         },
-        "with the affinity `client-port` a client would have several ways out, and several addresses outside; give `default` the \
-         affinity `client`",
+        "with `affinity: client-port`, one client's connections would leave through different routers and source addresses; set `affinity: client` on the service `default`",
     ),
     (
         |d| services(d, "mode", |s| is_default(s) && s.mode == Mode::Off),
-        "`default` also answers who asks for the MAC address of a shared address, so it cannot be off; close the other \
-         ports by the hosts' firewall",
+        "`default` also answers ARP and neighbour solicitations for the VIPs, so it cannot be turned off; block unused ports in the hosts' firewall instead",
     ),
     (
         |d| services(d, "all_failed", |s| is_default(s) && s.all_failed == AllFailed::Silent),
-        "`default` also answers who asks for the MAC address of a shared address, so it cannot fall silent; use `serve`",
+        "`default` also answers ARP and neighbour solicitations for the VIPs, so it cannot be `silent`; use `all_failed: serve`",
     ),
     (
         |d| {
@@ -38,26 +36,23 @@ const TABLE: &[Row] = &[
                 s.preempt_delay.is_some() && (s.all_failed == AllFailed::Silent || s.backends.is_some())
             })
         },
-        "hosts that wait count as ill, so with `all_failed: silent` nobody would serve meanwhile, and directors do not wait; leave it \
-         out, or use `serve`",
+        "it cannot be combined with `backends`, or with `all_failed: silent` (a waiting host counts as unhealthy, so no host might serve during the delay); remove `preempt_delay` or the conflicting key",
     ),
     (
         |d| backends(d, "sorry", |s, b| s.all_failed == AllFailed::Silent && b.sorry.is_some()),
-        "where real servers fail, every host counts as ill and with `all_failed: silent` none serves, so nobody is sent there; use \
-         `all_failed: serve`",
+        "the sorry server would never be used, because with `all_failed: silent` no host serves once the real servers have failed; use `all_failed: serve`",
     ),
     (
         |d| backends(d, "snat", |_, b| by_ipvs(b) && b.snat),
-        "the kernel's IPVS does not translate clients' addresses; use the engine `nft`, or let the servers' answers pass \
-         the director",
+        "IPVS cannot translate the client's source address; use `engine: nft`, or remove `snat` and route the servers' replies through the director",
     ),
     (
         |d| services(d, "ports", |s| s.backends.as_ref().is_some_and(by_address) && port_count(s) > 256),
-        "each port is a virtual service of the kernel's IPVS, and 256 of them are enough; with `fwmark` all of them are one",
+        "each port becomes an IPVS virtual service, and the limit is 256 per service; set `fwmark` to use one virtual service for all ports",
     ),
     (
         |d| backends(d, "engine", |s, b| by_address(b) && is_default(s) && b.persistence.is_none()),
-        "the kernel's IPVS takes all ports only with `persistence` or `fwmark`; add one, or use `nft`",
+        "IPVS can only forward all ports with `persistence` or `fwmark`; add one of them, or use `engine: nft`",
     ),
     (
         |d| {
@@ -65,28 +60,27 @@ const TABLE: &[Row] = &[
                 by_ipvs(b) && is_default(s) && b.method == Method::Nat && b.gateway.is_some()
             })
         },
-        "answers to the kernel's IPVS are told by the port that they come from; name the service's ports, or use `nft`",
+        "with IPVS, replies through the gateway are recognised by their source port, and `default` has no ports; use a service with `ports`, or `engine: nft`",
     ),
     (
         |d| {
             let used = d.services.iter().any(|service| service.backends.as_ref().is_some_and(by_ipvs));
             if d.sync.is_some() && !used { vec!["sync".into()] } else { Vec::new() }
         },
-        "only the kernel's IPVS tells other directors of its connections, and no service here is forwarded by it; leave the \
-         key out",
+        "connection synchronisation only applies to IPVS, which no service uses; remove the key",
     ),
     (
         |d| {
             let used = d.services.iter().any(|service| service.backends.as_ref().is_some_and(by_ipvs));
             if d.ipvs_timeouts.is_some() && !used { vec!["ipvs_timeouts".into()] } else { Vec::new() }
         },
-        "they are those of the kernel's IPVS, and no service here is forwarded by it; leave the key out",
+        "these timeouts only apply to IPVS, which no service uses; remove the key",
     ),
     (
         |d| {
             backends(d, "gateway.address", |_, b| b.gateway.as_ref().is_some_and(|g| is_server(d, g.address)))
         },
-        "a server has this address, and the gateway needs one that nobody has; use another one",
+        "a real server already has this address; give the gateway an unused address",
     ),
     (
         |d| {
@@ -94,35 +88,34 @@ const TABLE: &[Row] = &[
             let is_taken = |ip| is_server(d, ip) || gateways().any(|gateway| gateway.address == ip);
             backends(d, "test_client", |_, b| b.test_client.is_some_and(is_taken))
         },
-        "a server or a gateway has this address, and health checks need one that nobody has; use another one",
+        "a real server or a gateway already has this address; choose an unused address",
     ),
     (
         gateways_by_two_engines,
-        "answers by the shared gateway are told apart by one engine alone; give all services that use it the same `engine`",
+        "only one engine can handle replies through the shared gateway; use the same `engine` for all services that have a `gateway`",
     ),
     (
         gateways_elsewhere,
-        "the gateways of all services are on one device, which is not the one on which clients arrive; use another device",
+        "the gateways of all services must be on one interface, and it must not be the one that receives client traffic; use another interface",
     ),
     (
         |d| backends(d, "servers", |_, b| b.gateway.as_ref().is_some_and(|g| other_version(b, g.address))),
-        "servers answer by a gateway of their own IP version alone; leave those of the other version out",
+        "real servers can only reply through a gateway in their own address family; remove the servers of the other family",
     ),
     (
         |d| backends(d, "scheduler", |_, b| b.engine == Engine::Nft && counts_connections(b.scheduler)),
-        "it counts connections or looks at the destination, which the engine nft cannot do; use `mh`, `sh`, `wrr` or `rr`",
+        "this scheduler counts connections or uses the destination address, which `engine: nft` cannot do; use `mh`, `sh`, `wrr` or `rr`, or `engine: ipvs`",
     ),
     (
         |d| backends(d, "flags", |_, b| b.engine == Engine::Nft && b.flags.contains(&Flag::Ops)),
-        "`ops` is for the engine ipvs: nft sends the datagrams of a client and port to one server; leave it out",
+        "`engine: nft` does not support one-packet scheduling (`ops`); remove the flag, or use `engine: ipvs`",
     ),
     (
         // An entry for one packet is not in the table of connections: `ip_vs_conn_hash`, net/netfilter/ipvs/ip_vs_conn.c.
         |d| {
             backends(d, "flags", |_, b| b.method == Method::Nat && by_ipvs(b) && b.flags.contains(&Flag::Ops))
         },
-        "with `ops` the kernel forgets each datagram before its answer comes, so it cannot translate that back; use \
-         another method, or leave `ops` out",
+        "with `ops`, IPVS keeps no state for a datagram, so `method: nat` cannot translate the reply; use another method, or remove `ops`",
     ),
     (
         |d| {
@@ -130,11 +123,11 @@ const TABLE: &[Row] = &[
                 b.engine == Engine::Nft && b.servers.iter().any(|s| s.u_threshold > 0)
             })
         },
-        "thresholds are for the engine ipvs: nft does not count connections; leave `u_threshold` and `l_threshold` out",
+        "`engine: nft` does not count connections, so it cannot enforce thresholds; remove `u_threshold` and `l_threshold`, or use `engine: ipvs`",
     ),
     (
         |d| backends(d, "netmask", |_, b| !by_ipvs(b) && b.netmask.is_some_and(|mask| !mask.is_for_nft())),
-        "the engine nft takes networks of 24 bits (IPv6: 64) for one client; use 255.255.255.0 or 64",
+        "`engine: nft` can only group clients by /24 (IPv4) or /64 (IPv6); use `255.255.255.0` or `64`, or `engine: ipvs`",
     ),
     (
         |d| {
@@ -143,8 +136,7 @@ const TABLE: &[Row] = &[
                 by_ipvs(b) && b.method == Method::Nat && b.servers.iter().any(local)
             })
         },
-        "the engine ipvs does not translate the port of `local`; use `nft`, or let the director's own server listen on \
-         the service's port",
+        "IPVS cannot change the port for the `local` server; use `engine: nft`, or make the local server listen on the service's port",
     ),
     (
         |d| {
@@ -154,21 +146,19 @@ const TABLE: &[Row] = &[
             };
             backends(d, "check", |s, b| is_default(s) && has_none(b))
         },
-        "the service `default` has no port of its own to check; add `port`",
+        "the service `default` has no `ports` to check; add `port` to the check",
     ),
     (
         servers_twice,
-        "the server with this address and no `port` has the service's port, and that is the same; leave one of them out",
+        "this duplicates the entry with the same address and no `port`, which defaults to the service's port; remove one of the two entries",
     ),
     (
         |d| hosts_as_servers(d, |b| b.method == Method::Tunnel),
-        "this is a host of the cluster, and for the shared addresses a host takes nothing out of a tunnel; use another method, \
-         or write `address: local`, and every director is a server of its own clients",
+        "this is a cluster host, and cluster hosts do not accept tunnelled packets for a VIP; use another method, or use `address: local` so that each director serves its own clients",
     ),
     (
         |d| hosts_as_servers(d, |b| b.method == Method::Direct && (by_ipvs(b) || d.xdp != Xdp::Off)),
-        "this is a host of the cluster, and only nftables tells it that it is to serve; use `engine: nft` and `xdp: off`, \
-         or write `address: local`, and every director is a server of its own clients",
+        "this is a cluster host, which can only be a real server for `method: direct` with the nft engine and without XDP; use `engine: nft` and `xdp: off`, or use `address: local` so that each director serves its own clients",
     ),
 ];
 

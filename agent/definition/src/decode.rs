@@ -29,9 +29,8 @@ pub fn decode(file_name: &str, bytes: Vec<u8>) -> Result<String, Problems> {
             width: 1,
         };
         let mut sink = Sink::default();
-        sink.report(at, "a character that is not UTF-8")
-            .expected("a file in UTF-8")
-            .hint("save it as UTF-8, or write the character in ASCII");
+        sink.report(at, "this character is not valid UTF-8")
+            .hint("save the file as UTF-8, or replace the character");
         sink.into_problems(file_name, &text)
     })
 }

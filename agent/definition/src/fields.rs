@@ -73,13 +73,14 @@ impl<'n> Fields<'n> {
         let mut unknown = Vec::new();
         for (key, node) in entries {
             let Value::Scalar { text, .. } = &key.value else {
-                sink.report(key.at, "a key is not a word").expected(format!("one of {}", self.list()));
+                sink.report(key.at, "a key must be a plain string")
+                    .expected(format!("one of {}", self.list()));
                 continue;
             };
             if let Some(first) = seen.insert(text, key.at) {
-                sink.report(key.at, format!("the key {} is given twice", shown(text)))
-                    .expected("every key once")
-                    .hint(format!("its first value is on line {}", first.line));
+                sink.report(key.at, format!("the key {} appears twice", shown(text)))
+                    .expected("each key only once")
+                    .hint(format!("the first one is on line {}", first.line));
                 seen.insert(text, first);
                 continue;
             }
@@ -120,7 +121,7 @@ impl<'n> Fields<'n> {
         } else if !elsewhere.is_empty() {
             draft.hint(format!("it belongs {}", elsewhere.join(" or ")));
         } else if name == MERGE_KEY {
-            draft.hint("merge keys are not understood; write the keys out");
+            draft.hint("YAML merge keys are not supported; list the keys explicitly");
         } else if let Some((right, place)) = near_elsewhere(name, here) {
             draft.hint(format!("did you mean `{right}`, which belongs {place}?"));
         } else {

@@ -24,18 +24,15 @@ impl fmt::Display for NotYet {
 }
 
 const TABLE: &[Row] = &[
-    (absent_hosts, "it names a host that `hosts` does not have; add that host, or leave the name out"),
+    (absent_hosts, "this host is not in the top-level `hosts`; add it there, or remove the name"),
     (
         |d| without_nat(d, "gateway", |backends| backends.gateway.is_some()),
-        "a gateway has a meaning with the method nat only; use that method, or leave the key out",
+        "a gateway only has an effect with `method: nat`; use that method, or remove the key",
     ),
-    (
-        server_ports,
-        "a server's port has a meaning with the method nat only; use that method, or leave the key out",
-    ),
+    (server_ports, "only `method: nat` can change the destination port; use that method, or remove the key"),
     (
         |d| without_nat(d, "sorry.port", |backends| backends.sorry.is_some_and(|sorry| sorry.port.is_some())),
-        "a server's port has a meaning with the method nat only; use that method, or leave the key out",
+        "only `method: nat` can change the destination port; use that method, or remove the key",
     ),
 ];
 

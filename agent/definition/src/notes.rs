@@ -72,11 +72,10 @@ impl Definition {
         let services = self.services.len() as u32;
         (services * self.slices > SLICES_TRIED).then(|| Note {
             what: format!(
-                "{services} services of {} slices each: the kernel needs seconds to move them, and a dead host's clients wait \
-                 meanwhile",
+                "{services} services with {} slices each: moving that many slices takes the kernel several seconds, which delays failover",
                 self.slices
             ),
-            advice: format!("write `slices: {}`, or fewer services with more ports each", 1 << (SLICES_TRIED / services).ilog2()),
+            advice: format!("use `slices: {}`, or merge services so that each has more ports", 1 << (SLICES_TRIED / services).ilog2()),
         })
     }
 
@@ -85,8 +84,8 @@ impl Definition {
         let backends = self.services.iter().filter_map(|service| service.backends.as_ref());
         let servers: usize = backends.map(|backends| backends.servers.len()).sum();
         (servers > SERVERS_TRIED).then(|| Note {
-            what: format!("{servers} real servers in all services together: no more than {SERVERS_TRIED} have been tried"),
-            advice: "join services that have the same servers into one with several ports, or try a failover before you rely on it".into(),
+            what: format!("{servers} real servers across all services: onemac has only been tested with up to {SERVERS_TRIED}"),
+            advice: "merge services that have the same servers into one with several ports, or test a failover before you rely on this setup".into(),
         })
     }
 
@@ -99,7 +98,7 @@ impl Definition {
                 service.mode == Mode::Single && !service.cut_connections && service.backends.is_none();
             (keeps && self.hosts.len() > 1).then(|| Note {
                 what: format!(
-                    "service {}: clients of {name} that are connected when it moves go on writing to the former host",
+                    "service {}: when it moves to another host, {name} clients that are still connected keep writing to the old one",
                     service.name
                 ),
                 advice: format!("add `cut_connections: true` to {}", service.name),
@@ -129,8 +128,8 @@ impl Definition {
     fn ways_out(&self) -> Option<Note> {
         let is_checked = self.service("default").is_some_and(|service| service.check.is_some());
         (self.router && !is_checked && self.hosts.len() > 1).then(|| Note {
-            what: "router: if one host loses its way out, nobody notices, and its clients reach nothing outside".into(),
-            advice: "give `default` a `check` that asks a machine outside, such as `{ type: exec, command: [/usr/bin/ping, -c1, \
+            what: "router: if a host loses its uplink, there is no failover and its clients cannot reach other networks".into(),
+            advice: "give the service `default` a `check` that probes an upstream address, such as `{ type: exec, command: [/usr/bin/ping, -c1, \
                      -W1, ADDRESS], timeout: 1s }`"
                 .into(),
         })
@@ -148,13 +147,13 @@ impl Definition {
         let names: Vec<&str> = unchecked.map(|service| service.name.as_str()).collect();
         let (of, advice) = match names.is_empty() {
             true if self.services.is_empty() && !self.router => {
-                ("any service".to_owned(), "list the services, each with a `check`")
+                ("any service".to_owned(), "list your services under `services`, each with a `check`")
             }
             true => return None,
-            false => (names.join(", "), "write a `check` for each"),
+            false => (names.join(", "), "add a `check` to each of these services"),
         };
         (self.hosts.len() > 1).then(|| Note {
-            what: format!("no `check` of {of}: if a server stops on one host, nobody notices, and its clients get no answer"),
+            what: format!("no health check for {of}: if the server stops on one host, there is no failover and that host's clients get no response"),
             advice: advice.to_owned(),
         })
     }

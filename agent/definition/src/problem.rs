@@ -163,9 +163,9 @@ impl Sink {
             // Reached only if a reader gave up without a reason: report that instead of accepting.
             drafts.push(Draft {
                 at: Pos::FILE,
-                what: "the definition could not be read, and the reason got lost".to_owned(),
+                what: "the configuration could not be parsed for an unknown reason".to_owned(),
                 expected: None,
-                hint: Some("please report this file".to_owned()),
+                hint: Some("this is a bug in onemac; please report it and attach the file".to_owned()),
             });
         }
         let lines: Vec<&str> = text.lines().collect();

@@ -56,7 +56,7 @@ pub(crate) static TOP: Section = Section {
     place: "at the top level",
     keys: &[
         required("cluster", "a name of 1 to 32 characters from a-z, 0-9 and `-`"),
-        required("secret_file", "the path of the cluster's secret (made by `onemac keygen`)"),
+        required("secret_file", "the path of the cluster's secret file (created by `onemac keygen`)"),
         required("vips", "a list of 1 to 64 IP addresses"),
         optional("mac", "`auto` or a MAC address such as `02:bf:c0:00:02:35`"),
         optional("link", "`unicast`, `multicast` or `igmp`"),
@@ -64,13 +64,13 @@ pub(crate) static TOP: Section = Section {
         optional("affinity", "`client`, `network` or `client-port`"),
         optional("partition", "`serve` or `majority`"),
         optional("router", "`true` or `false`"),
-        optional("timing", "a mapping of `heartbeat`, `lease`, `drain_timeout`"),
+        optional("timing", "a mapping with `heartbeat`, `lease` or `drain_timeout`"),
         required("hosts", "a list of 1 to 256 hosts, each with `name`, `gossip` and `interface`"),
         optional("metrics", "a mapping with `listen`"),
-        optional("sync", "a mapping of `interface` and `id`"),
-        optional("ipvs_timeouts", "a mapping of `tcp`, `tcpfin` and `udp`"),
+        optional("sync", "a mapping with `interface` and `id`"),
+        optional("ipvs_timeouts", "a mapping with `tcp`, `tcpfin` or `udp`"),
         optional("xdp", "`off`, `auto`, `native` or `generic`"),
-        optional("on_event", "a list: the absolute path of a program, and its arguments"),
+        optional("on_event", "a list with the absolute path of an executable, followed by its arguments"),
         optional("services", "a list of services, each with `name` and `ports`"),
     ],
     other_names: &[
@@ -103,7 +103,7 @@ pub(crate) static TIMING: Section = Section {
     place: "under `timing`",
     keys: &[
         optional("heartbeat", "a duration from 10ms to 10s"),
-        optional("lease", "a duration of at least five heartbeats, at most 60s"),
+        optional("lease", "a duration from five heartbeats to 60s"),
         optional("drain_timeout", "a duration from 0s to 24h"),
     ],
     other_names: &[
@@ -119,8 +119,8 @@ pub(crate) static HOST: Section = Section {
     keys: &[
         required("name", "a host name of 1 to 63 characters from a-z, A-Z, 0-9, `-` and `.`"),
         required("gossip", "an address and a port such as `192.0.2.11:7946` or `\"[2001:db8::11]:7946\"`"),
-        required("interface", "the name of the network device on which clients arrive, such as `eth0`"),
-        optional("weight", "a whole number from 0 to 100"),
+        required("interface", "the name of the interface that receives client traffic, such as `eth0`"),
+        optional("weight", "an integer from 0 to 100"),
         optional("accept_apply", "`true` or `false`"),
     ],
     other_names: &[
@@ -148,8 +148,11 @@ pub(crate) static METRICS: Section = Section {
 pub(crate) static SYNC: Section = Section {
     place: "under `sync`",
     keys: &[
-        required("interface", "the name of a network device that only directors share, such as `eth1`"),
-        required("id", "a whole number from 1 to 255, of its own for each cluster"),
+        required(
+            "interface",
+            "the name of an interface on a network that only the directors use, such as `eth1`",
+        ),
+        required("id", "an integer from 1 to 255 that is unique to this cluster"),
     ],
     other_names: &[
         ("mcast_interface", "interface"),
@@ -162,7 +165,7 @@ pub(crate) static SYNC: Section = Section {
 };
 
 /// Description of valid values in [`IPVS_TIMEOUTS`].
-const TIMEOUT: &str = "a duration of whole seconds from 1s to 480h";
+const TIMEOUT: &str = "a duration in whole seconds from 1s to 480h";
 
 pub(crate) static IPVS_TIMEOUTS: Section = Section {
     place: "under `ipvs_timeouts`",
@@ -176,19 +179,22 @@ pub(crate) static SERVICE: Section = Section {
         required("name", "a name of 1 to 32 characters from a-z, 0-9 and `-`"),
         // Required except for the service `default`; read/services.rs checks that.
         optional("ports", "a list of ports (1 to 65535) or ranges such as `8000-8010`"),
-        optional("protocols", "a list of `tcp` and `udp`, and beside them `ah`, `esp`, `gre`, `l2tp`"),
+        optional("protocols", "a list with `tcp` or `udp`, and optionally `ah`, `esp`, `gre` or `l2tp`"),
         optional("mode", "`shared`, `single` or `off`"),
         optional(
             "hosts",
-            "a list of the hosts that may serve it, each a name or a mapping of `name` and `weight`",
+            "a list of the hosts that may serve this service, each a name or a mapping with `name` and `weight`",
         ),
         optional("preempt", "`true` or `false`"),
-        optional("follows", "the name of another service, so that each client has the same host for both"),
+        optional(
+            "follows",
+            "the name of another service whose host each client should also use for this one",
+        ),
         optional("preempt_delay", "a duration from 1s to 1h"),
         optional("cut_connections", "`true` or `false`"),
         optional("affinity", "`client`, `network` or `client-port`"),
         optional("track", "`auto`, `always`, `sessions` or `never`"),
-        optional("vips", "a list of some of the shared addresses"),
+        optional("vips", "a list with a subset of the top-level VIPs"),
         optional("all_failed", "`serve` or `silent`"),
         optional("check", "a mapping with at least `type`"),
         optional("backends", "a mapping with at least `method` and `servers`"),
@@ -217,8 +223,8 @@ pub(crate) static SERVICE: Section = Section {
 pub(crate) static SERVICE_HOST: Section = Section {
     place: "in an entry of a service's `hosts`",
     keys: &[
-        required("name", "the name of a host of this definition"),
-        optional("weight", "a whole number from 0 to 100"),
+        required("name", "the name of a host in the top-level `hosts`"),
+        optional("weight", "an integer from 0 to 100"),
     ],
     other_names: &[("host", "name"), ("hostname", "name"), ("priority", "weight")],
 };
@@ -228,31 +234,34 @@ pub(crate) static CHECK: Section = Section {
     keys: &[
         required("type", "`tcp`, `tls`, `http`, `https`, `dns`, `udp`, `smtp` or `exec`"),
         optional("port", "a port from 1 to 65535"),
-        optional("path", "a path that begins with `/`"),
+        optional("path", "a URL path that starts with `/`"),
         optional("host", "the server's name, such as `www.example.org`"),
         optional("status", "a status from 100 to 599, a range such as `200-299`, or a list of them"),
-        optional("header", "a header's name and value such as `\"Content-Type: text/plain\"`"),
-        optional("body", "a text of 1 to 1024 bytes in one line"),
-        optional("digest", "an MD5 digest: 32 hexadecimal digits"),
-        optional("send", "up to 1024 bytes in hexadecimal digits, such as `0aff`"),
-        optional("reply", "`any`, or the answer's first bytes in hexadecimal digits; `x` is any digit"),
-        optional("query", "a domain name to ask for"),
+        optional("header", "a header name and value such as `\"Content-Type: text/plain\"`"),
+        optional("body", "a single-line string of 1 to 1024 bytes"),
+        optional("digest", "an MD5 digest (32 hexadecimal digits)"),
+        optional("send", "up to 1024 bytes in hexadecimal, such as `0aff`"),
+        optional(
+            "reply",
+            "`any`, or the first bytes of the reply in hexadecimal, where `x` matches any digit",
+        ),
+        optional("query", "the domain name to query"),
         optional("record", "one of `A`, `AAAA`, `SOA`, `NS`, `MX`, `TXT`, `PTR`, `CNAME`, `SRV`"),
         optional(
             "rcode",
             "one of `NOERROR`, `FORMERR`, `SERVFAIL`, `NXDOMAIN`, `NOTIMP`, `REFUSED`, `NOTAUTH`",
         ),
-        optional("answer", "the data of a record, in one line of 1 to 1024 bytes"),
+        optional("answer", "the record data, as a single line of 1 to 1024 bytes"),
         optional("ca", "the path of a PEM file with the certificates to trust"),
         optional("verify", "`true` or `false`"),
         optional("client_cert", "the path of a PEM file with the client certificate"),
         optional("client_key", "the path of a PEM file with the private key of `client_cert`"),
-        optional("command", "a list: the absolute path of a program, and its arguments"),
-        optional("user", "the name or number of a user"),
+        optional("command", "a list with the absolute path of an executable, followed by its arguments"),
+        optional("user", "a user name or numeric user ID"),
         optional("interval", "a duration from 100ms to 1h"),
-        optional("timeout", "a duration from 10ms to the interval"),
-        optional("fall", "a whole number from 1 to 100"),
-        optional("rise", "a whole number from 1 to 100"),
+        optional("timeout", "a duration from 10ms up to `interval`"),
+        optional("fall", "an integer from 1 to 100"),
+        optional("rise", "an integer from 1 to 100"),
         optional("feedback", "`true` or `false`"),
     ],
     other_names: &[
@@ -292,7 +301,7 @@ pub(crate) static BACKENDS: Section = Section {
     place: "under `backends`",
     keys: &[
         required("method", "`nat`, `direct` or `tunnel`"),
-        optional("tunnel", "a mapping of `type`, and of `port` with `gue`"),
+        optional("tunnel", "a mapping with `type`, and with `port` if the type is `gue`"),
         optional("engine", "`auto`, `ipvs` or `nft`"),
         optional(
             "scheduler",
@@ -302,13 +311,13 @@ pub(crate) static BACKENDS: Section = Section {
             "flags",
             "a list of `ops`, `sh-fallback`, `sh-port`, `mh-fallback`, `mh-port`, `flag-1`, `flag-2`, `flag-3`",
         ),
-        optional("persistence", "a duration of whole seconds from 1s to 24h"),
+        optional("persistence", "a duration in whole seconds from 1s to 24h"),
         optional("netmask", "a mask such as `255.255.255.0`, or for IPv6 a prefix length from 1 to 128"),
-        optional("fwmark", "a whole number from 1 to 4294967295"),
-        optional("gateway", "a mapping of `address` and `interface`"),
+        optional("fwmark", "an integer from 1 to 4294967295"),
+        optional("gateway", "a mapping with `address` and `interface`"),
         optional("snat", "`true` or `false`"),
-        optional("test_client", "an IP address that nobody has, such as one of the clients' network"),
-        optional("quorum", "a whole number from 1 to the number of servers, or a mapping with `weight`"),
+        optional("test_client", "an unused IP address, for example from the clients' network"),
+        optional("quorum", "an integer from 1 to the number of servers, or a mapping with `weight`"),
         optional("sorry", "a mapping with at least `address`"),
         optional("slow_start", "a duration from 1s to 1h"),
         optional("inhibit_on_failure", "`true` or `false`"),
@@ -346,8 +355,8 @@ pub(crate) static TUNNEL: Section = Section {
 pub(crate) static GATEWAY: Section = Section {
     place: "under `gateway`",
     keys: &[
-        required("address", "an IP address that is neither a VIP nor a host's own"),
-        required("interface", "the name of the network device on which servers are, such as `eth1`"),
+        required("address", "an IP address that is neither a VIP nor assigned to a host"),
+        required("interface", "the name of the interface on the real servers' network, such as `eth1`"),
     ],
     other_names: &[("ip", "address"), ("dev", "interface"), ("device", "interface"), ("iface", "interface")],
 };
@@ -355,8 +364,8 @@ pub(crate) static GATEWAY: Section = Section {
 pub(crate) static QUORUM: Section = Section {
     place: "under `quorum`",
     keys: &[
-        required("weight", "a whole number from 1 to 16776960"),
-        optional("hysteresis", "a whole number below `weight`"),
+        required("weight", "an integer from 1 to 16776960"),
+        optional("hysteresis", "an integer below `weight`"),
     ],
     other_names: &[("weights", "weight"), ("sum", "weight")],
 };
@@ -375,9 +384,9 @@ pub(crate) static SERVER: Section = Section {
     keys: &[
         required("address", "an IP address, or `local` for the director itself"),
         optional("port", "a port from 1 to 65535"),
-        optional("weight", "a whole number from 0 to 65535"),
-        optional("u_threshold", "a whole number from 0 to 2147483647"),
-        optional("l_threshold", "a whole number from 0 to `u_threshold`"),
+        optional("weight", "an integer from 0 to 65535"),
+        optional("u_threshold", "an integer from 0 to 2147483647"),
+        optional("l_threshold", "an integer from 0 to `u_threshold`"),
         optional("check", "a mapping with at least `type`"),
     ],
     other_names: &[

@@ -86,7 +86,7 @@ impl<'n> Slot<'n> {
             && text.bytes().all(|b| b.is_ascii_digit())
             && (text == "0" || !text.starts_with('0'));
         if quoted {
-            let draft = self.wrong(sink, format_args!("is the text {}", shown(text)));
+            let draft = self.wrong(sink, format_args!("is the string {}", shown(text)));
             if decimal {
                 draft.hint("remove the quotes");
             }
@@ -115,7 +115,7 @@ impl<'n> Slot<'n> {
         match (text, quoted) {
             ("true" | "false", false) => return right,
             ("true" | "false", true) => {
-                self.wrong(sink, format_args!("is the text {}", shown(text))).hint("remove the quotes");
+                self.wrong(sink, format_args!("is the string {}", shown(text))).hint("remove the quotes");
             }
             _ => {
                 let draft = self.wrong_text(sink, text);
@@ -177,7 +177,7 @@ impl<'n> Slot<'n> {
             }
             Err(NotADuration::Unit { right }) => {
                 let draft = self
-                    .wrong(sink, format_args!("is {}; its unit is none of `ms`, `s`, `m`, `h`", shown(text)));
+                    .wrong(sink, format_args!("is {}, whose unit is not `ms`, `s`, `m` or `h`", shown(text)));
                 if let Some(right) = right {
                     draft.did_you_mean(right);
                 }
@@ -194,10 +194,12 @@ impl<'n> Slot<'n> {
             if let Some(right) = bare_address(text) {
                 match address::fault(right) {
                     None => draft.did_you_mean(right),
-                    Some(fault) => draft.hint(format!("`{right}` is {fault} and will not do either")),
+                    Some(fault) => {
+                        draft.hint(format!("`{right}` cannot be used either, because it is {fault}"))
+                    }
                 };
             } else if looks_like_a_name(text) {
-                draft.hint("names are not looked up; write the address");
+                draft.hint("host names are not resolved, so use the IP address");
             }
             return None;
         };
@@ -228,7 +230,7 @@ impl<'n> Slot<'n> {
                 return None;
             }
             Value::Mapping(_) => {
-                self.wrong(sink, "is a mapping").hint("begin each entry of the list with `- `");
+                self.wrong(sink, "is a mapping").hint("start each list entry with `- `");
                 return None;
             }
         };
@@ -237,7 +239,7 @@ impl<'n> Slot<'n> {
             return None;
         }
         if items.len() > most {
-            self.wrong(sink, format_args!("has {} entries, more than {most}", items.len()));
+            self.wrong(sink, format_args!("has {} entries, but the limit is {most}", items.len()));
         }
         let slot = |node: &'n Node| Slot {
             label: format!("an entry of {}", self.label),

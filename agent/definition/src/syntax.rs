@@ -28,7 +28,7 @@ fn hint(kind: &ErrorKind, at: Pos, unclosed: Option<Pos>, text: &str) -> Option<
     }
     if let Some(open) = unclosed.filter(|open| open.line < at.line) {
         return Some(format!(
-            "the bracket on line {} is still open here: is its end or a quotation mark missing?",
+            "the bracket on line {} is still open here; check for a missing closing bracket or quote",
             open.line
         ));
     }
@@ -37,7 +37,7 @@ fn hint(kind: &ErrorKind, at: Pos, unclosed: Option<Pos>, text: &str) -> Option<
         ErrorKind::InvalidTrailingDoubleQuotedScalar | ErrorKind::InvalidTrailingSingleQuotedScalar
     ) && line.chars().take(at.column - 1).filter(|c| matches!(c, '"' | '\'')).count() == 1
     {
-        return Some("the text began on a line before: is a quotation mark missing there?".to_owned());
+        return Some("the string starts on an earlier line; check for a missing quote there".to_owned());
     }
     let is_pair =
         |line: &str| line.contains(": ") || line.ends_with(':') || line.trim_start().starts_with("- ");
@@ -51,7 +51,7 @@ fn hint(kind: &ErrorKind, at: Pos, unclosed: Option<Pos>, text: &str) -> Option<
     ) && line.matches(": ").count() < 2
         && !is_pair(previous)
     {
-        return Some("the line before is no `key: value`: is its `: ` missing?".to_owned());
+        return Some("the previous line is not `key: value`; check for a missing `: `".to_owned());
     }
     None
 }
@@ -63,46 +63,42 @@ fn told(kind: &ErrorKind) -> (String, Option<&'static str>) {
         | E::TabInBlockIndentation
         | E::TabInIndentation
         | E::TabInPlainScalar
-        | E::TabAtBlockScalarStart => ("a tab stands where only spaces may", Some("spaces for indentation")),
-        E::BomInsideDocument => {
-            ("a byte order mark (U+FEFF) inside the text", Some("it at the very beginning, or nowhere"))
-        }
+        | E::TabAtBlockScalarStart => ("YAML does not allow a tab here", Some("spaces for indentation")),
+        E::BomInsideDocument => ("a byte order mark (U+FEFF) is only allowed at the start of the file", None),
         E::CommentInterceptedScalar => (
-            "a comment stands inside a value that goes on behind it",
-            Some("`key: value` on each line, and comments behind them"),
+            "a comment interrupts a value that continues on the next line",
+            Some("one `key: value` per line, with any comment after the value"),
         ),
-        E::UnclosedQuotedScalar => ("a quotation mark that is never closed", None),
-        E::InvalidQuotedScalarIndent | E::DocumentIndicatorInQuotedScalar => (
-            "a text in quotes is still open at this line",
-            Some("its closing quotation mark on a line before"),
-        ),
+        E::UnclosedQuotedScalar => ("this quote is never closed", None),
+        E::InvalidQuotedScalarIndent | E::DocumentIndicatorInQuotedScalar => {
+            ("a quoted string is still open on this line", Some("a closing quote on an earlier line"))
+        }
         E::MissingAnchorOrAliasName => {
-            ("a value cannot begin with `*` or `&`", Some("a value in quotes, or another one"))
+            ("an unquoted value cannot start with `*` or `&`", Some("quotes around the value"))
         }
         E::UnclosedFlowCollection { open } => {
-            return (format!("`{open}` is never closed"), Some("its closing bracket"));
+            return (format!("`{open}` is never closed"), Some("a closing bracket"));
         }
         E::UnexpectedEofFlowSequence => ("the file ends inside a list", Some("`,` or `]`")),
         E::UnexpectedEofFlowMapping | E::UnexpectedEofImplicitFlowMapping => {
             ("the file ends inside a mapping", Some("`,` or `}`"))
         }
         E::MismatchedFlowCollectionEnd { open, close } => {
-            return (format!("`{open}` is closed by `{close}`"), Some("the bracket of the same kind"));
+            return (format!("`{open}` is closed by `{close}`"), Some("a matching closing bracket"));
         }
-        E::MisplacedFlowCollectionEnd => ("a closing bracket that was never opened", None),
-        E::ExpectedFlowSequenceSeparator => ("this does not continue the list", Some("`,` or `]`")),
-        E::ExpectedFlowMappingSeparator => ("this does not continue the mapping", Some("`,` or `}`")),
+        E::MisplacedFlowCollectionEnd => ("this closing bracket has no opening bracket", None),
+        E::ExpectedFlowSequenceSeparator => ("unexpected text in a list", Some("`,` or `]`")),
+        E::ExpectedFlowMappingSeparator => ("unexpected text in a mapping", Some("`,` or `}`")),
         E::RecursionLimitExceeded => {
             return (
-                format!("lists and mappings nested {MAX_DEPTH} deep"),
-                Some("at most the 6 levels that a definition has"),
+                format!("lists and mappings are nested {MAX_DEPTH} deep"),
+                Some("only the few levels that the configuration format has"),
             );
         }
-        E::UnknownAnchor => ("an alias (`*name`) of an anchor (`&name`) that is not there", None),
-        E::MappingValueNotAllowed | E::InvalidColonPlacement | E::InvalidMappingValueWhitespace => (
-            "a `:` stands where no key can be",
-            Some("one `key: value` per line, values that hold `: ` in quotes"),
-        ),
+        E::UnknownAnchor => ("this alias (`*name`) refers to an undefined anchor (`&name`)", None),
+        E::MappingValueNotAllowed | E::InvalidColonPlacement | E::InvalidMappingValueWhitespace => {
+            ("unexpected `:`", Some("one `key: value` per line, and quotes around values that contain `: `"))
+        }
         E::ExpectedBlockMappingKey
         | E::SimpleKeyExpected
         | E::InvalidSimpleKey
@@ -111,22 +107,25 @@ fn told(kind: &ErrorKind) -> (String, Option<&'static str>) {
         | E::ExpectedBlockSequenceEntry
         | E::ExpectedNodeContent
         | E::ExpectedDocumentStart => (
-            "this line does not fit to the lines before it",
-            Some("`key: value` or `- entry`, indented like its neighbours"),
+            "unexpected indentation or syntax on this line",
+            Some("`key: value` or `- entry`, indented like the other entries at its level"),
         ),
         E::BlockSequenceEntryNotAllowed => {
-            ("a list entry cannot begin here", Some("`- entry` on a line of its own, under its key"))
+            ("a list entry cannot start here", Some("`- entry` on its own line, below the key"))
         }
         E::InvalidTrailingDoubleQuotedScalar | E::InvalidTrailingSingleQuotedScalar => {
-            ("text goes on behind the closing quotation mark", Some("the whole value inside the quotes"))
+            ("unexpected text after the closing quote", Some("the whole value inside the quotes"))
         }
         E::UnexpectedCharacter { character } => {
             return (
-                format!("a value cannot begin with {}", crate::problem::shown(&character.to_string())),
-                Some("a value in quotes, or another one"),
+                format!(
+                    "an unquoted value cannot start with {}",
+                    crate::problem::shown(&character.to_string())
+                ),
+                Some("quotes around the value"),
             );
         }
-        other => return (format!("not valid YAML: {other}"), None),
+        other => return (format!("invalid YAML: {other}"), None),
     };
     (what.to_owned(), expected)
 }

@@ -33,8 +33,8 @@ pub(crate) enum Value {
 /// Reads the first document. Returns `None` after a problem that leaves no tree, which is then in `sink`.
 pub(crate) fn build(text: &str, sink: &mut Sink) -> Option<Node> {
     if text.len() > MAX_TEXT_BYTES {
-        sink.report(Pos::FILE, format!("the file has {} bytes", text.len()))
-            .expected(format!("at most {MAX_TEXT_BYTES}"));
+        sink.report(Pos::FILE, format!("the file is {} bytes long", text.len()))
+            .expected(format!("at most {MAX_TEXT_BYTES} bytes"));
         return None;
     }
     let mut options = Options::default();
@@ -55,9 +55,9 @@ pub(crate) fn build(text: &str, sink: &mut Sink) -> Option<Node> {
             Ok((Event::DocumentStart(..), span)) => {
                 documents += 1;
                 if documents == 2 {
-                    sink.report(position(span), "a second YAML document begins here")
-                        .expected("one cluster definition per file")
-                        .hint("remove the `---`, or move what follows to a file of its own");
+                    sink.report(position(span), "a second YAML document starts here")
+                        .expected("one cluster configuration per file")
+                        .hint("remove the `---`, or move the rest to a separate file");
                     break;
                 }
             }
@@ -67,7 +67,7 @@ pub(crate) fn build(text: &str, sink: &mut Sink) -> Option<Node> {
     match builder.root {
         Some(root) if !matches!(root.value, Value::Null) => Some(root),
         _ => {
-            sink.report(Pos::FILE, "the file holds no definition")
+            sink.report(Pos::FILE, "the file contains no configuration")
                 .expected("at least the keys `cluster`, `secret_file`, `vips` and `hosts`");
             None
         }
@@ -110,7 +110,7 @@ impl Builder {
         | Event::MappingStart(_, _, Some(tag)) = &event
         {
             let place = span.tag_span().map_or(at, position);
-            sink.report(place, format!("the tag {} means nothing here", shown(&tag.original())))
+            sink.report(place, format!("the YAML tag {} is not supported", shown(&tag.original())))
                 .expected("plain values")
                 .hint("remove the tag");
         }
@@ -135,8 +135,8 @@ impl Builder {
             }
             Event::Alias(anchor) => {
                 let Some((node, size)) = self.anchors.get(&anchor) else {
-                    sink.report(at, "this alias stands inside the value that it repeats")
-                        .expected("an alias of a value that is complete before it");
+                    sink.report(at, "this alias refers to the value that contains it")
+                        .expected("an alias of a value that ends before it");
                     return None;
                 };
                 let (node, size) = (Node { at, value: node.value.clone() }, *size);
@@ -151,11 +151,8 @@ impl Builder {
     fn spend(&mut self, nodes: usize, at: Pos, sink: &mut Sink) -> Option<()> {
         self.nodes = self.nodes.saturating_add(nodes);
         if self.nodes > MAX_NODES {
-            sink.report(
-                at,
-                format!("up to here the file holds more than {MAX_NODES} values, aliases written out"),
-            )
-            .expected("a definition of reasonable size");
+            sink.report(at, format!("the file has more than {MAX_NODES} values once aliases are expanded"))
+                .expected("a configuration of reasonable size");
             return None;
         }
         Some(())

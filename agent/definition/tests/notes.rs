@@ -32,7 +32,7 @@ fn ports_without_their_companions_are_told() {
         assert_eq!(told(right), [""; 0], "{right}");
     }
     let vpn = "{ name: vpn, ports: [1194], protocols: [udp], mode: single }";
-    assert_eq!(told(vpn), ["vpn: write `- { name: default, follows: vpn }`"]);
+    assert_eq!(told(vpn), ["vpn: add `- { name: default, follows: vpn }` to `services`"]);
 }
 
 #[test]
@@ -46,7 +46,11 @@ fn services_that_nobody_checks_are_told_in_one_note() {
     let some = format!(
         "{web}, {{ name: a, ports: [81] }}, {{ name: b, ports: [82] }}, {{ name: c, ports: [83], mode: 'off' }}"
     );
-    assert!(matches!(&told(&some)[..], [one] if one.starts_with("no `check` of a, b:")), "{:?}", told(&some));
+    assert!(
+        matches!(&told(&some)[..], [one] if one.starts_with("no health check for a, b:")),
+        "{:?}",
+        told(&some)
+    );
     assert_eq!(accept(TWO_HOSTS).notes().len(), 1);
     let alone: String = TWO_HOSTS.lines().take(5).map(|line| format!("{line}\n")).collect();
     assert_eq!(accept(&alone).notes(), []);
@@ -60,7 +64,7 @@ fn a_router_without_a_check_of_its_way_out_is_told() {
     };
     for unchecked in ["", "services: [{ name: default, track: sessions }]\n"] {
         assert!(
-            matches!(&told(unchecked)[..], [one] if one.contains("give `default` a `check`")),
+            matches!(&told(unchecked)[..], [one] if one.contains("give the service `default` a `check`")),
             "{unchecked}"
         );
     }

@@ -15,20 +15,20 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<String>> {
         let words: Vec<&str> = text.split_whitespace().collect();
         slot.wrong_text(sink, text).hint(match plain(&words) {
             true => format!("write it as a list: `[{}]`", words.join(", ")),
-            false => "write it as a list of words: no shell divides it".to_owned(),
+            false => "write it as a list of arguments, because it is not run by a shell".to_owned(),
         });
         return None;
     }
-    let entries = slot.list("a word of the command", MAX_WORDS, sink)?;
+    let entries = slot.list("a command argument", MAX_WORDS, sink)?;
     let mut words = Vec::new();
     for (i, entry) in entries.iter().enumerate() {
         let Some(text) = entry.text(sink) else { continue };
         if text.chars().any(|c| c.is_control() && !matches!(c, '\n' | '\t')) {
-            entry.wrong_text(sink, text).expected("a text without control characters");
+            entry.wrong_text(sink, text).expected("a string without control characters");
             continue;
         }
         if i == 0 && (!text.starts_with('/') || text.ends_with('/')) {
-            entry.wrong_text(sink, text).expected("the absolute path of a program as the first word");
+            entry.wrong_text(sink, text).expected("the absolute path of an executable as the first entry");
             continue;
         }
         words.push(text.to_owned());

@@ -44,8 +44,9 @@ pub(super) fn read(
     });
     let netmask = optional(fields.get("netmask"), None, |slot| {
         if fields.get("persistence").is_none() {
-            slot.wrong(sink, "means nothing without `persistence`")
-                .expected("it beside `persistence`: clients of one network then stay with one server");
+            slot.conflict(sink, "has no effect without `persistence`").hint(
+                "add `persistence` to keep the clients of one network on one server, or remove `netmask`",
+            );
         }
         netmask(slot, context, sink).map(Some)
     });
@@ -90,16 +91,16 @@ pub(super) fn read(
 fn engine(slot: &Slot<'_>, method: Option<Method>, sink: &mut Sink) -> Option<Engine> {
     let engine = slot.keyword(sink)?;
     if engine == Engine::Nft && method == Some(Method::Tunnel) {
-        slot.wrong(sink, "is `nft`, which cannot wrap packets for `method: tunnel`")
-            .expected("`ipvs`, `auto` or nothing with that method");
+        slot.conflict(sink, "is `nft`, which cannot encapsulate packets for `method: tunnel`")
+            .hint("use `engine: ipvs`, or remove `engine`");
     }
     Some(engine)
 }
 
 fn tunnel(slot: &Slot<'_>, method: Option<Method>, sink: &mut Sink) -> Option<Tunnel> {
     if let Some(method) = method.filter(|method| *method != Method::Tunnel) {
-        slot.wrong(sink, format_args!("means nothing with `method: {method}`"))
-            .expected("it with `method: tunnel` only");
+        slot.conflict(sink, format_args!("has no effect with `method: {method}`"))
+            .hint("use `method: tunnel`, or remove `tunnel`");
     }
     let fields = Fields::open(slot, &schema::TUNNEL, sink)?;
     let port = fields.get("port");
@@ -107,12 +108,12 @@ fn tunnel(slot: &Slot<'_>, method: Option<Method>, sink: &mut Sink) -> Option<Tu
         (TunnelType::Gue, Some(port)) => port.port(sink).map(|port| Tunnel::Gue { port }),
         (TunnelType::Gue, None) => {
             slot.wrong(sink, "has no `port`")
-                .expected("the UDP port on which the servers unwrap `gue`, such as 6080");
+                .expected("the UDP port on which the servers receive GUE packets, such as 6080");
             None
         }
         (other, Some(port)) => {
-            port.wrong(sink, format_args!("means nothing with `type: {other}`"))
-                .expected("it with `gue` only");
+            port.conflict(sink, format_args!("has no effect with `type: {other}`"))
+                .hint("use `type: gue`, or remove `port`");
             None
         }
         (TunnelType::Ipip, None) => Some(Tunnel::Ipip),
@@ -126,13 +127,16 @@ fn flags(slot: &Slot<'_>, scheduler: Option<Scheduler>, sink: &mut Sink) -> Opti
     for entry in &entries {
         let Some(flag) = entry.keyword::<Flag>(sink) else { continue };
         if flags.contains(&flag) {
-            entry.wrong(sink, format_args!("is `{flag}` again")).expected("every flag once");
+            entry.conflict(sink, format_args!("repeats `{flag}`")).hint("remove the duplicate");
             continue;
         }
         if let Some(scheduler) = scheduler.filter(|scheduler| !fits(flag, *scheduler)) {
             entry
-                .wrong(sink, format_args!("is `{flag}`, which means nothing to the scheduler `{scheduler}`"))
-                .expected("it with the scheduler `sh` or `mh` only");
+                .conflict(
+                    sink,
+                    format_args!("is `{flag}`, which has no effect with `scheduler: {scheduler}`"),
+                )
+                .hint("use the scheduler `sh` or `mh`, or remove the flag");
             continue;
         }
         flags.push(flag);
@@ -169,8 +173,10 @@ fn netmask(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Ne
     };
     if !context.has_family_of(network) {
         let vips = context.which_vips();
-        let draft =
-            slot.wrong(sink, format_args!("is `{text}`, for {family} clients, and no {vips} is {family}"));
+        let draft = slot.wrong(
+            sink,
+            format_args!("is `{text}`, which applies to {family} clients, but no {vips} is {family}"),
+        );
         if let Netmask::V6(length @ 1..=32) = mask {
             draft.did_you_mean(dotted(length));
         }
@@ -193,8 +199,8 @@ pub(crate) fn dotted(length: u8) -> Ipv4Addr {
 fn fwmark(slot: &Slot<'_>, marks: &mut HashMap<u32, usize>, sink: &mut Sink) -> Option<u32> {
     let mark = slot.number(1..=u32::MAX, sink)?;
     if let Some(line) = marks.get(&mark) {
-        slot.wrong(sink, format_args!("is {mark} again"))
-            .expected("a mark of its own for every service")
+        slot.wrong(sink, format_args!("repeats the mark {mark}"))
+            .expected("a different mark for each service")
             .hint(format!("the first one is on line {line}"));
         return None;
     }
@@ -209,15 +215,15 @@ fn gateway(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Ga
     let address = slot.address(sink)?;
     let Some(taken) = context.taken(address) else { return Some(Gateway { address, interface: interface? }) };
     slot.wrong(sink, format_args!("is `{address}`, {taken}"))
-        .expected("an address of its own, by which the servers send their answers back");
+        .expected("an unused address for the real servers to use as their gateway");
     None
 }
 
 fn snat(slot: &Slot<'_>, method: Option<Method>, sink: &mut Sink) -> Option<bool> {
     let snat = slot.boolean(sink)?;
     if let Some(method) = method.filter(|method| snat && *method != Method::Nat) {
-        slot.wrong(sink, format_args!("is `true`, which means nothing with `method: {method}`"))
-            .expected("it with `method: nat` only");
+        slot.conflict(sink, format_args!("has no effect with `method: {method}`"))
+            .hint("use `method: nat`, or remove `snat`");
     }
     Some(snat)
 }
@@ -231,14 +237,13 @@ fn test_client(
     let address = slot.address(sink)?;
     let wrong = match (method, snat) {
         (Some(method @ (Method::Direct | Method::Tunnel)), _) => {
-            Some(format!("means nothing with `method: {method}`"))
+            Some(format!("has no effect with `method: {method}`"))
         }
-        (_, Some(true)) => Some("means nothing with `snat: true`".to_owned()),
+        (_, Some(true)) => Some("has no effect with `snat: true`".to_owned()),
         _ => context.taken(address).map(|taken| format!("is `{address}`, {taken}")),
     };
     let Some(wrong) = wrong else { return Some(address) };
-    slot.wrong(sink, wrong)
-        .expected("an address that nobody has, where `method: nat` shows the servers their clients");
+    slot.wrong(sink, wrong).expected("an unused address, and only with `method: nat` and no `snat`");
     None
 }
 
@@ -249,7 +254,7 @@ fn quorum(slot: &Slot<'_>, servers: Option<&[Server]>, sink: &mut Sink) -> Optio
     }
     let quorum = u16::try_from(slot.number(1..=u32::from(u16::MAX), sink)?).ok()?;
     if let Some(servers) = servers.filter(|servers| servers.len() < usize::from(quorum)) {
-        slot.wrong(sink, format_args!("is {quorum}, and there are {} servers", servers.len()));
+        slot.wrong(sink, format_args!("is {quorum}, but the number of servers is {}", servers.len()));
     }
     Some(Quorum::Servers(quorum))
 }

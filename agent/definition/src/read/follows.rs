@@ -16,9 +16,11 @@ const OF_THE_OTHER: [&str; 4] = ["mode", "hosts", "preempt", "affinity"];
 /// Reads the name of the service that is followed.
 pub(super) fn read(slot: &Slot<'_>, fields: &Fields<'_>, sink: &mut Sink) -> Option<String> {
     for slot in OF_THE_OTHER.iter().filter_map(|key| fields.get(key)) {
-        slot.wrong(sink, "is given beside `follows`")
-            .expected("none: a service that follows another one has that one's")
-            .hint("write it there, or remove `follows`");
+        slot.conflict(
+            sink,
+            "cannot be used together with `follows`, which inherits it from the other service",
+        )
+        .hint("set it on that service, or remove `follows`");
     }
     name::label(slot, sink)
 }
@@ -39,7 +41,7 @@ pub(super) fn resolve(
         let Some(leader) = leader else {
             // A service that could not be read has its own problems.
             if !names.contains_key(&name) {
-                let draft = slot.wrong(sink, format_args!("is `{name}`, and there is no such service"));
+                let draft = slot.wrong(sink, format_args!("is `{name}`, but there is no such service"));
                 if let Some(right) =
                     within(&name, usize::MAX, names.keys().map(String::as_str).chain([rest.name.as_str()]))
                 {
@@ -49,13 +51,12 @@ pub(super) fn resolve(
             continue;
         };
         if leader.name == services[*follower].name {
-            slot.wrong(sink, "is the service itself");
+            slot.wrong(sink, "refers to the service itself");
         } else if let Some(first) = &leader.follows {
-            slot.wrong(sink, format_args!("is `{name}`, which follows `{first}` itself")).did_you_mean(first);
+            slot.wrong(sink, format_args!("is `{name}`, which in turn follows `{first}`"))
+                .did_you_mean(first);
         } else if leader.affinity == Affinity::ClientPort {
-            slot.wrong(sink, format_args!("is `{name}`, which has `affinity: client-port`")).expected(
-                "a service that knows clients by their address: each connection of a client has another port",
-            );
+            slot.conflict(sink, format_args!("is `{name}`, which has `affinity: client-port` and therefore does not keep a client on one host")).hint("use `affinity: client` or `network` for that service");
         } else {
             let (mode, hosts, preempt, affinity) =
                 (leader.mode, leader.hosts.clone(), leader.preempt, leader.affinity);

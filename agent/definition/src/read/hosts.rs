@@ -45,8 +45,8 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
                     names.insert(name.to_ascii_lowercase(), slot.at.line);
                 }
                 Some(line) => {
-                    slot.wrong(sink, format_args!("is `{name}` again"))
-                        .expected("every host under a name of its own")
+                    slot.wrong(sink, format_args!("repeats `{name}`"))
+                        .expected("a unique name for each host")
                         .hint(format!("the first one is on line {line}"));
                 }
             }
@@ -72,9 +72,12 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
         }
     }
     if !weights.is_empty() && weights.iter().all(|weight| *weight == Some(0)) {
-        let what =
-            if weights.len() == 1 { "has one host, of weight 0" } else { "has only hosts of weight 0" };
-        slot.wrong(sink, what).expected("at least one host of weight 1 or more, to serve anybody");
+        let what = if weights.len() == 1 {
+            "has only one host, and its weight is 0"
+        } else {
+            "contains only hosts with weight 0"
+        };
+        slot.wrong(sink, what).expected("at least one host with a weight of 1 or more");
     }
     read
 }
@@ -97,19 +100,17 @@ fn socket(slot: &Slot<'_>, sink: &mut Sink) -> Option<SocketAddr> {
             .rsplit_once(':')
             .is_some_and(|(name, port)| looks_like_a_name(name) && port.parse::<u16>().is_ok())
         {
-            draft.hint(
-                "names are not looked up: gossip must work while the nameservers do not; write the address",
-            );
+            draft.hint("use an IP address, because gossip has to work when DNS is down");
         }
         return None;
     };
     if socket.port() == 0 {
-        slot.wrong(sink, format_args!("is `{socket}`, and nobody can send to port 0"));
+        slot.wrong(sink, format_args!("is `{socket}`, but port 0 is not usable"));
         return None;
     }
     if let Some(fault) = gossip_fault(socket.ip()) {
         slot.wrong(sink, format_args!("is `{socket}`, {fault}"))
-            .expected("the address under which the other hosts reach this one");
+            .expected("the address at which the other hosts can reach this one");
         return None;
     }
     Some(socket)
@@ -133,7 +134,7 @@ fn fits_to_others(gossip: At<SocketAddr>, others: &[At<SocketAddr>], sink: &mut 
     };
     if let Some(first) = others.iter().find(same) {
         sink.report(gossip.at, format!("`gossip` has the address of another host, `{}`", first.value))
-            .expected("an address of its own for every host")
+            .expected("a different address for each host")
             .hint(format!("the first one is on line {}", first.at.line));
         return;
     }
@@ -143,21 +144,21 @@ fn fits_to_others(gossip: At<SocketAddr>, others: &[At<SocketAddr>], sink: &mut 
         sink.report(
             gossip.at,
             format!(
-                "`gossip` is {}, and that of the first host (line {}) is {}",
+                "`gossip` is {}, but the first host (line {}) uses {}",
                 family(ip),
                 first.at.line,
                 family(first_ip)
             ),
         )
-        .expected("one address family for all hosts, so that each can send to each");
+        .expected("the same address family on all hosts");
     } else if first_ip.is_loopback() != loopback {
         sink.report(
             gossip.at,
             format!(
-                "`gossip` is `{}`, and that of the first host (line {}) is `{}`",
+                "`gossip` is `{}`, but the first host (line {}) uses `{}`",
                 gossip.value, first.at.line, first.value
             ),
         )
-        .expected("loopback addresses for all hosts or for none, so that each can send to each");
+        .expected("loopback addresses on all hosts or on none");
     }
 }

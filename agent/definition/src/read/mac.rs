@@ -33,7 +33,7 @@ pub(super) fn read(
     };
     let link = link?;
     let Some(expected) = unfit(mac, link) else { return Some(mac) };
-    let draft = slot.wrong(sink, format_args!("is `{mac}`, which `link: {link}` cannot use"));
+    let draft = slot.wrong(sink, format_args!("is `{mac}`, which cannot be used with `link: {link}`"));
     draft.expected(expected);
     if let Some(auto) = auto {
         draft.hint(format!("`auto` gives `{auto}`"));
@@ -46,13 +46,13 @@ fn unfit(mac: MacAddr, link: Link) -> Option<&'static str> {
     let octets = mac.octets();
     match link {
         Link::Unicast => (mac.is_multicast() || !mac.is_local())
-            .then_some("a unicast, locally administered address: second hex digit 2, 6, a or e"),
+            .then_some("a locally administered unicast address (second hex digit 2, 6, a or e)"),
         // Manufacturers' groups hold addresses that switches swallow (01:80:c2:…) or treat by IGMP
         // (01:00:5e:…), 33:33 is IPv6's own, and broadcast reaches every machine.
         Link::Multicast => (!mac.is_multicast() || !mac.is_local() || octets.starts_with(&[0x33, 0x33]) || octets == [0xff; 6])
-            .then_some("a multicast, locally administered address: second hex digit 3, 7, b or f, not `33:33:…`, not broadcast"),
+            .then_some("a locally administered multicast address (second hex digit 3, 7, b or f) other than `33:33:…` and broadcast"),
         Link::Igmp => (!octets.starts_with(&[0x01, 0x00, 0x5e, 0x7f]))
-            .then_some("an address of `01:00:5e:7f:…`, to which IGMP can point switches"),
+            .then_some("an address that starts with `01:00:5e:7f`, so that switches can learn it by IGMP snooping"),
     }
 }
 

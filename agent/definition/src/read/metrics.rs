@@ -36,9 +36,12 @@ fn listen(slot: &Slot<'_>, vips: &[At<IpAddr>], sink: &mut Sink) -> Option<Socke
         return None;
     }
     if let Some(vip) = vips.iter().find(|vip| vip.value == listen.ip()) {
-        slot.wrong(sink, format_args!("is `{listen}`, at a VIP of this cluster (line {})", vip.at.line))
-            .expected("an address that every host has for itself")
-            .hint(format!("did you mean `127.0.0.1:{0}` or `0.0.0.0:{0}`?", listen.port()));
+        slot.wrong(
+            sink,
+            format_args!("is `{listen}`, which is on a VIP of this cluster (line {})", vip.at.line),
+        )
+        .expected("a local address that exists on every host")
+        .hint(format!("did you mean `127.0.0.1:{0}` or `0.0.0.0:{0}`?", listen.port()));
         return None;
     }
     Some(listen)

@@ -40,7 +40,7 @@ use crate::tree::Node;
 /// Reads the whole definition.
 pub(crate) fn definition(root: &Node, sink: &mut Sink) -> Option<Definition> {
     let slot = Slot {
-        label: "the definition".to_owned(),
+        label: "the configuration".to_owned(),
         expected: "a mapping with at least `cluster`, `secret_file`, `vips` and `hosts`",
         at: root.at,
         node: root,
@@ -74,7 +74,7 @@ pub(crate) fn definition(root: &Node, sink: &mut Sink) -> Option<Definition> {
         && hosts.count > slices as usize
     {
         slot.wrong(sink, format_args!("is {slices}, fewer than the {} hosts", hosts.count))
-            .expected("at least one slice for every host");
+            .expected("at least one slice per host");
     }
     // Problems of single values are reported already. With substitutes in their place, the definition can be checked as a whole.
     let mut whole = true;
@@ -125,7 +125,7 @@ fn path(slot: &Slot<'_>, sink: &mut Sink) -> Option<PathBuf> {
     }
     if text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit()) {
         slot.wrong(sink, "looks like the secret itself")
-            .hint("put the 64 hex digits in a file that only root can read, and make a new secret: this one has been seen");
+            .hint("this secret is now exposed, so create a new one with `onemac keygen FILE` and put the path of that file here");
         return None;
     }
     Some(PathBuf::from(text))

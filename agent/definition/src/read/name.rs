@@ -49,7 +49,7 @@ fn complain(slot: &Slot<'_>, text: &str, most: usize, likely: Option<String>, si
     if length == 0 {
         slot.wrong(sink, "is empty");
     } else if length > most {
-        slot.wrong(sink, format_args!("has {length} characters"));
+        slot.wrong(sink, format_args!("is {length} characters long"));
     } else {
         let draft = slot.wrong_text(sink, text);
         if let Some(likely) = likely {
@@ -69,13 +69,13 @@ pub(super) fn interface(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let what = if text.is_empty() {
         "is empty".to_owned()
     } else if text.len() > INTERFACE_MAX {
-        format!("has {} bytes, and Linux allows {INTERFACE_MAX}", text.len())
+        format!("is {} bytes long, but Linux allows at most {INTERFACE_MAX}", text.len())
     } else if is_agents_device(text) {
-        format!("is `{text}`, the device that onemac makes itself")
+        format!("is `{text}`, an interface that onemac creates itself")
     } else if text == "lo" {
-        "is `lo`, on which no client arrives".to_owned()
+        "is `lo`, which receives no client traffic".to_owned()
     } else if matches!(text, "all" | "default") {
-        format!("is `{text}`, which under /proc/sys/net is not a device")
+        format!("is `{text}`, a reserved name that no interface can have")
     } else if matches!(text, "." | "..") || text.contains(odd) {
         let draft = slot.wrong_text(sink, text);
         let device = text.split([':', '@']).next().unwrap_or_default();

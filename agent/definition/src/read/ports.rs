@@ -23,11 +23,8 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Vec<At<PortRange>> {
         if let Some(other) = ports.iter().find(|other| other.value.overlaps(range)) {
             let (held, holder) = (print(range), print(other.value));
             entry
-                .wrong(
-                    sink,
-                    format_args!("is `{held}`, which `{holder}` on line {} holds already", other.at.line),
-                )
-                .expected("every port once");
+                .wrong(sink, format_args!("is `{held}`, which overlaps `{holder}` on line {}", other.at.line))
+                .expected("each port only once");
             continue;
         }
         ports.push(entry.with_place(range));

@@ -42,8 +42,8 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> V
         let Some(server) = server(&fields, weight, context, sink) else { continue };
         if let Some(line) = first_lines.insert((server.address, server.port), entry.at.line) {
             entry
-                .wrong(sink, format_args!("is the server `{}` again", print(server.address)))
-                .expected("every server once, its share as its `weight`")
+                .wrong(sink, format_args!("repeats the server `{}`", print(server.address)))
+                .expected("each server only once (use `weight` to give it a larger share)")
                 .hint(format!("the first one is on line {line}"));
             first_lines.insert((server.address, server.port), line);
             continue;
@@ -51,9 +51,9 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> V
         servers.push(server);
     }
     if !weights.is_empty() && weights.iter().all(|weight| *weight == Some(0)) {
-        slot.wrong(sink, "holds only servers of weight 0")
-            .expected("at least one of weight 1 or more, to serve anybody")
-            .hint("to turn the service off, write `mode: off`");
+        slot.wrong(sink, "contains only servers with weight 0")
+            .expected("at least one server with a weight of 1 or more")
+            .hint("to disable the service, use `mode: off`");
     }
     servers
 }
@@ -74,10 +74,10 @@ fn server(
         let above = if fields.get("u_threshold").is_some() {
             format!("is {lower}, above the `u_threshold` of {upper}")
         } else {
-            format!("is {lower}, and there is no `u_threshold`")
+            format!("is {lower}, but `u_threshold` is not set")
         };
         slot.wrong(sink, above)
-            .expected("at most `u_threshold`: a server is full from that on, and free again below this");
+            .expected("at most `u_threshold` (a server stops getting new connections at `u_threshold` and resumes below `l_threshold`)");
     }
     let check = optional(fields.get("check"), None, |slot| check::read(slot, Whose::Servers, sink).map(Some));
     Some(Server {
@@ -120,17 +120,17 @@ fn address(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Se
     let address = slot.address(sink)?;
     if let Some(fault) = fault(address) {
         slot.wrong(sink, format_args!("is `{address}`, {fault}"))
-            .expected("the address of a server that the hosts reach");
+            .expected("an address at which the hosts can reach the server");
         return None;
     }
     if let Some(vip) = context.vips.iter().find(|vip| vip.value == address) {
         slot.wrong(sink, format_args!("is `{address}`, a VIP of this cluster (line {})", vip.at.line))
-            .expected("the server's own address: forwarding to a VIP would go in a circle");
+            .expected("the server's own address, because forwarding to a VIP would loop");
         return None;
     }
     if !context.has_family_of(address) {
-        slot.wrong(sink, format_args!("is {}, and no {} is", family(address), context.which_vips()))
-            .expected("a server of a family in which there is a VIP");
+        slot.wrong(sink, format_args!("is {}, but no {} is", family(address), context.which_vips()))
+            .expected("a server in the same address family as a VIP");
         return None;
     }
     Some(ServerAddress::Ip(address))

@@ -15,15 +15,15 @@ use crate::tree::Value;
 
 /// Reads a service's `hosts`. A list of all hosts in the definition's order and without weights is read as an empty one.
 pub(super) fn read(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<Vec<ServiceHost>> {
-    let entries = slot.list("a host's name, or a mapping of `name` and `weight`", MAX_HOSTS, sink)?;
+    let entries = slot.list("a host name, or a mapping with `name` and `weight`", MAX_HOSTS, sink)?;
     let mut lines: HashMap<String, usize> = HashMap::new();
     let mut read = Vec::new();
     for entry in &entries {
         let Some((name, weight)) = host(entry, hosts, sink) else { continue };
         if let Some(line) = lines.insert(name.to_ascii_lowercase(), entry.at.line) {
             entry
-                .wrong(sink, format_args!("is the host `{name}` again"))
-                .expected("every host once")
+                .wrong(sink, format_args!("repeats the host `{name}`"))
+                .expected("each host only once")
                 .hint(format!("the first one is on line {line}"));
             continue;
         }
@@ -36,10 +36,10 @@ pub(super) fn read(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<Ve
     let serves_none = |host: &ServiceHost| host.weight == Some(0) || own_weight(host, hosts) == Some(0);
     if read.iter().all(serves_none) {
         let here = read.iter().all(|host| host.weight.is_none_or(|weight| weight == 0));
-        let more = if here { "" } else { " in the definition's own `hosts`, which holds for every service" };
-        slot.wrong(sink, format_args!("holds only hosts of weight 0{more}"))
-            .expected("at least one of weight 1 or more, to serve anybody")
-            .hint("to turn the service off, write `mode: off`");
+        let more = if here { "" } else { " in the top-level `hosts`, which applies to every service" };
+        slot.wrong(sink, format_args!("contains only hosts with weight 0{more}"))
+            .expected("at least one host with a weight of 1 or more")
+            .hint("to disable the service, use `mode: off`");
     }
     let all =
         read.iter().all(|host| host.weight.is_none()) && read.iter().map(|host| &host.name).eq(&hosts.names);
@@ -73,7 +73,7 @@ fn member(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<String> {
     if hosts.names.len() == hosts.count {
         let names = || hosts.names.iter().map(String::as_str);
         let draft = slot.wrong_text(sink, text);
-        draft.expected("the name of a host of this definition");
+        draft.expected("the name of a host in the top-level `hosts`");
         if let Some(right) = same_letters(text, names()).or_else(|| within(text, usize::MAX, names())) {
             draft.did_you_mean(right);
         }

@@ -83,8 +83,8 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> S
         let name = fields.get("name").and_then(|slot| {
             let name = name::label(slot, sink)?;
             if let Some(line) = names.get(&name) {
-                slot.wrong(sink, format_args!("is `{name}` again"))
-                    .expected("every service under a name of its own")
+                slot.wrong(sink, format_args!("repeats `{name}`"))
+                    .expected("a unique name for each service")
                     .hint(format!("the first one is on line {line}"));
             } else {
                 names.insert(name.clone(), slot.at.line);
@@ -125,14 +125,11 @@ fn service(
     let mode = optional(fields.get("mode"), Mode::Shared, |slot| slot.keyword(sink));
     let hosts =
         optional(fields.get("hosts"), Vec::new(), |slot| service_hosts::read(slot, context.hosts, sink));
-    let preempt = optional(fields.get("preempt"), false, |slot| {
-        of_one_host(slot, mode, "there one host takes over from another", sink)
-    });
+    let preempt = optional(fields.get("preempt"), false, |slot| single_mode_flag(slot, mode, sink));
     let cut_connections = optional(fields.get("cut_connections"), false, |slot| {
-        let cuts = of_one_host(slot, mode, "with several hosts no service moves as a whole", sink)?;
+        let cuts = single_mode_flag(slot, mode, sink)?;
         if cuts && is_default {
-            slot.wrong(sink, "is `true`, but `default` has no ports whose connections could be cut")
-                .expected("it in a service with `ports`; `1-65535` of `tcp` and `udp` takes everything");
+            slot.conflict(sink, "cannot be used for the service `default`, which has no ports").hint("set it on a service with `ports`; `ports: [1-65535]` with `protocols: [tcp, udp]` covers all traffic");
         }
         Some(cuts)
     });
@@ -143,11 +140,14 @@ fn service(
     if let Some(At { value: protocol, at }) = portless.first() {
         let why = match affinity {
             Some(Affinity::ClientPort) => Some("`affinity: client-port`, which needs a port in each packet"),
-            _ => fields.get("backends").map(|_| "`backends`, which forward TCP and UDP only"),
+            _ => fields.get("backends").map(|_| "`backends`, which only forwards TCP and UDP"),
         };
         if let Some(why) = why {
-            sink.report(*at, format!("an entry of `protocols` is `{protocol}`, beside {why}"))
-                .expected("it in a service without that");
+            sink.report(
+                *at,
+                format!("an entry of `protocols` is `{protocol}`, which cannot be combined with {why}"),
+            )
+            .hint("move the protocol to another service");
         }
     }
     let track = optional(fields.get("track"), Track::Auto, |slot| slot.keyword(sink));
@@ -182,43 +182,41 @@ fn service(
     })
 }
 
-/// A switch that means something only with `mode: single`.
-fn of_one_host(slot: &Slot<'_>, mode: Option<Mode>, why: &str, sink: &mut Sink) -> Option<bool> {
+/// Reads a flag that only has an effect with `mode: single`.
+fn single_mode_flag(slot: &Slot<'_>, mode: Option<Mode>, sink: &mut Sink) -> Option<bool> {
     let is_on = slot.boolean(sink)?;
     if let Some(mode) = mode.filter(|mode| is_on && *mode != Mode::Single) {
-        slot.wrong(sink, format_args!("is `true`, which means nothing with `mode: {mode}`"))
-            .expected(format!("it with `mode: single` only: {why}"));
+        slot.conflict(sink, format_args!("has no effect with `mode: {mode}`"))
+            .hint("use `mode: single`, or remove the key");
     }
     Some(is_on)
 }
 
 fn preempt_delay(slot: &Slot<'_>, preempt: Option<bool>, sink: &mut Sink) -> Option<Duration> {
     if preempt == Some(false) {
-        slot.wrong(sink, "means nothing without `preempt: true`")
-            .expected("it beside `preempt: true`: a preferred host then waits so long before it takes over");
+        slot.conflict(sink, "has no effect without `preempt: true`")
+            .hint("add `preempt: true`, or remove `preempt_delay`");
     }
     slot.duration(PREEMPT_DELAY, sink)
 }
 
-/// The service's own among the shared addresses, in their order. All of them are the same as none.
-/// Reads the VIPs of a service, in the order of the shared addresses. A list of all of them is read as an empty one.
+/// Reads the VIPs of a service, in the order of the top-level `vips`. A list of all of them is read as an empty one.
 fn vips(slot: &Slot<'_>, shared: &[At<IpAddr>], sink: &mut Sink) -> Option<Vec<IpAddr>> {
-    let entries = slot.list("one of the shared addresses", MAX_VIPS, sink)?;
+    let entries = slot.list("one of the cluster's VIPs, without a prefix length", MAX_VIPS, sink)?;
     let mut lines: HashMap<IpAddr, usize> = HashMap::new();
     for entry in &entries {
         let Some(vip) = entry.address(sink) else { continue };
         if !shared.iter().any(|shared| shared.value == vip) {
             let names: Vec<String> = shared.iter().map(|shared| shared.value.to_string()).collect();
-            let draft =
-                entry.wrong(sink, format_args!("is `{vip}`, which the definition's `vips` do not hold"));
+            let draft = entry.wrong(sink, format_args!("is `{vip}`, which is not in the top-level `vips`"));
             if let Some(right) = within(&vip.to_string(), usize::MAX, names.iter().map(String::as_str)) {
                 draft.did_you_mean(right);
             }
         } else if let Some(line) = lines.insert(vip, entry.at.line) {
             entry
-                .wrong(sink, format_args!("is `{vip}` again"))
-                .expected("every address once")
-                .hint(format!("it stands on line {line} already"));
+                .wrong(sink, format_args!("repeats `{vip}`"))
+                .expected("each address only once")
+                .hint(format!("the first one is on line {line}"));
         }
     }
     if lines.len() < entries.len() {
@@ -234,9 +232,7 @@ fn vips(slot: &Slot<'_>, shared: &[At<IpAddr>], sink: &mut Sink) -> Option<Vec<I
 fn takes_the_rest(fields: &Fields<'_>, sink: &mut Sink) {
     for key in ["ports", "protocols", "vips"] {
         if let Some(slot) = fields.get(key) {
-            slot.wrong(sink, "is given for the service `default`")
-                .expected("none: `default` is everything that no other service takes")
-                .hint("remove it, or give the service another name");
+            slot.conflict(sink, "cannot be used for the service `default`, which takes all traffic that no other service matches").hint("remove the key, or rename the service");
         }
     }
 }
@@ -275,7 +271,7 @@ fn protocols(slot: &Slot<'_>, sink: &mut Sink) -> Protocols {
             && let Some(protocol) = named(text)
         {
             if portless.iter().any(|other| other.value == protocol) {
-                entry.wrong(sink, format_args!("is `{protocol}` again")).expected("every protocol once");
+                entry.wrong(sink, format_args!("repeats `{protocol}`")).expected("each protocol only once");
             } else {
                 portless.push(entry.with_place(protocol));
             }
@@ -283,7 +279,7 @@ fn protocols(slot: &Slot<'_>, sink: &mut Sink) -> Protocols {
         }
         let Some(protocol) = entry.keyword::<Protocol>(sink) else { continue };
         if protocols.contains(&protocol) {
-            entry.wrong(sink, format_args!("is `{protocol}` again")).expected("every protocol once");
+            entry.wrong(sink, format_args!("repeats `{protocol}`")).expected("each protocol only once");
             continue;
         }
         protocols.push(protocol);
@@ -291,7 +287,7 @@ fn protocols(slot: &Slot<'_>, sink: &mut Sink) -> Protocols {
     protocols.sort_unstable();
     portless.sort_unstable_by_key(|protocol| protocol.value);
     if protocols.is_empty() && !portless.is_empty() {
-        slot.wrong(sink, "has no protocol for the `ports`").expected("`tcp` or `udp` too");
+        slot.wrong(sink, "has no protocol that uses `ports`").expected("`tcp` or `udp` as well");
     }
     (protocols, portless)
 }
@@ -300,9 +296,9 @@ fn unsupported(protocol: &str) -> Option<&'static str> {
     match protocol {
         "sctp" => Some("SCTP is not supported"),
         "quic" => Some("QUIC runs over `udp`"),
-        "icmp" | "icmpv6" | "ping" => {
-            Some("ICMP needs no service: echo requests follow the client's slice, errors their connection")
-        }
+        "icmp" | "icmpv6" | "ping" => Some(
+            "ICMP needs no service: pings go to the client's host, and ICMP errors follow their connection",
+        ),
         _ => None,
     }
 }
@@ -321,11 +317,11 @@ fn take_portless(
         if let Some((service, other, _)) = clash {
             let (protocol, at, line) = (protocol.value, protocol.at, other.at.line);
             let what = format!(
-                "an entry of `protocols` is `{protocol}`, which the service `{service}` has taken on line {line}"
+                "an entry of `protocols` is `{protocol}`, which the service `{service}` already uses on line {line}"
             );
-            sink.report(at, what).expected("it in one service only, or in several with different `vips`");
+            sink.report(at, what).hint("services can only share a protocol if they have different `vips`");
         }
-        taken.push((name.unwrap_or("without a name").to_owned(), *protocol, vips.to_vec()));
+        taken.push((name.unwrap_or("(unnamed)").to_owned(), *protocol, vips.to_vec()));
     }
 }
 
@@ -356,16 +352,16 @@ fn take(
                 sink.report(
                     range.at,
                     format!(
-                        "an entry of `ports` is `{}` ({protocol}), which the service `{}` has taken on line {}",
+                        "an entry of `ports` is `{}` ({protocol}), which the service `{}` already uses on line {}",
                         ports::print(range.value),
                         other.service,
                         other.range.at.line
                     ),
                 )
-                .expected("every port of a protocol in one service only, or in several with different `vips`");
+                .hint("services can only share a port if they have different `protocols` or `vips`");
             }
             taken.push(TakenPort {
-                service: name.unwrap_or("without a name").to_owned(),
+                service: name.unwrap_or("(unnamed)").to_owned(),
                 protocol: *protocol,
                 range: *range,
                 vips: vips.to_vec(),

@@ -36,8 +36,7 @@ pub(super) fn read(slot: Option<&Slot<'_>>, sink: &mut Sink) -> Option<Timing> {
     let least = heartbeat_value * LEASE_HEARTBEATS;
     if let Some(lease) = lease.filter(|_| lease_value < least) {
         lease.wrong(sink, format_args!("is {}", print(lease_value))).expected(format!(
-            "at least {}, five heartbeats: four lost words in a row, not one, must be needed to mistake a living host \
-             for a dead one",
+            "at least {} (five heartbeats), so that a few lost heartbeats do not make a running host appear down",
             print(least)
         ));
     }

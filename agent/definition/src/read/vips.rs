@@ -22,7 +22,7 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> (Vec<At<IpAddr>>, BTreeM
         let Some((vip, prefix_length)) = with_prefix(&entry, sink) else { continue };
         if let Some(fault) = fault(vip) {
             let draft = entry.wrong(sink, format_args!("is `{vip}`, {fault}"));
-            draft.expected("an address that clients reach");
+            draft.expected("an address that clients can reach");
             if let IpAddr::V6(v6) = vip
                 && let Some(v4) = v6.to_ipv4_mapped()
             {
@@ -32,9 +32,9 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> (Vec<At<IpAddr>>, BTreeM
         }
         if let Some(line) = first_lines.get(&vip) {
             entry
-                .wrong(sink, format_args!("is `{vip}` again"))
-                .expected("every address once")
-                .hint(format!("it stands on line {line} already"));
+                .wrong(sink, format_args!("repeats `{vip}`"))
+                .expected("each address only once")
+                .hint(format!("the first one is on line {line}"));
             continue;
         }
         first_lines.insert(vip, entry.at.line);
@@ -82,7 +82,7 @@ pub(super) fn apart_from_hosts(vips: &[At<IpAddr>], gossip: &[At<SocketAddr>], s
                     vip.value, host.at.line
                 ),
             )
-            .expected("an address that no host has as its own");
+            .expected("an address that is not assigned to any host");
         }
     }
 }

@@ -98,7 +98,8 @@ pub(super) fn read(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> O
     if let (Some(slot), Some(send)) = (check.get("send"), &send)
         && send.exact().is_none()
     {
-        slot.wrong(sink, "has digits that may be anything").expected("them in `reply` only");
+        slot.conflict(sink, "contains the wildcard `x`, which is only allowed in `reply`")
+            .hint("use hexadecimal digits");
     }
     let reply = optional(check.get("reply"), None, |slot| match slot.text(sink)? {
         "any" => Some(Some(Bytes::default())),
@@ -132,8 +133,8 @@ fn only_own_keys(check: &Fields<'_>, kind: Type, sink: &mut Sink) {
             && let Some(slot) = check.get(key)
         {
             let owners: Vec<String> = owners.iter().map(|owner| format!("`{}`", owner.as_str())).collect();
-            slot.wrong(sink, format_args!("means nothing to a check of type `{}`", kind.as_str()))
-                .expected(format!("it with type {} only", alternatives(&owners)));
+            slot.conflict(sink, format_args!("does not apply to a check of type `{}`", kind.as_str()))
+                .hint(format!("remove it, or use type {}", alternatives(&owners)));
         }
     }
 }
@@ -284,8 +285,8 @@ fn dns(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<CheckK
     let rcode = optional(check.get("rcode"), Rcode::NoError, |slot| slot.keyword(sink));
     let answer = optional(check.get("answer"), None, |slot| {
         if let Some(rcode) = rcode.filter(|rcode| *rcode != Rcode::NoError) {
-            slot.wrong(sink, format_args!("means nothing with `rcode: {rcode}`"))
-                .expected(format!("it with `rcode: {}` only", Rcode::NoError));
+            slot.conflict(sink, format_args!("has no effect with `rcode: {rcode}`"))
+                .hint("use `rcode: NOERROR`, or remove `answer`");
         }
         answer(slot, record, sink).map(Some)
     });
@@ -303,9 +304,9 @@ fn answer(slot: &Slot<'_>, record: Option<RecordType>, sink: &mut Sink) -> Optio
     if address.is_none() {
         let other = if record == Some(RecordType::A) { RecordType::Aaaa } else { RecordType::A };
         let draft = slot.wrong_text(sink, &text);
-        draft.expected(format!("{expected}, the data of the record that is asked for"));
+        draft.expected(format!("{expected}, to match the type in `record`"));
         if text.parse::<IpAddr>().is_ok() {
-            draft.hint(format!("to ask for that one, write `record: {other}`"));
+            draft.hint(format!("to query for this address, use `record: {other}`"));
         }
     }
     address.map(|address| address.to_string())
@@ -331,8 +332,8 @@ fn tls(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<TlsOpt
 
 fn ca(slot: &Slot<'_>, verify: Option<bool>, sink: &mut Sink) -> Option<PathBuf> {
     if verify == Some(false) {
-        slot.wrong(sink, "means nothing with `verify: false`, which accepts any certificate")
-            .expected("one of the two");
+        slot.conflict(sink, "has no effect with `verify: false`, which accepts any certificate")
+            .hint("remove one of the two keys");
     }
     path(slot, sink)
 }
@@ -352,7 +353,7 @@ fn host(slot: &Slot<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<String> 
     }
     let draft = slot.wrong_text(sink, text);
     if kind == Some(Type::Tls) && in_certificate(without_port(text)) {
-        draft.hint("remove the port; `port` says which one is checked");
+        draft.hint("remove the port here and set it with `port`");
     }
     None
 }

@@ -48,7 +48,7 @@ pub(super) fn read(slot: &Slot<'_>, whose: Whose, sink: &mut Sink) -> Option<Che
     let has_port = check.get("port").is_some();
     if whose == Whose::DefaultService && !has_port && kind.is_none_or(Type::has_port) {
         sink.report(check.at, "the key `port` is missing under `check`")
-            .expected("a port to check: the service `default` has none of its own");
+            .expected("the port to check, because the service `default` has no `ports`");
     }
     let (interval, timeout) = times(&check, sink);
     let fall = count(check.get("fall"), FALL, sink);
@@ -81,7 +81,7 @@ fn times(check: &Fields<'_>, sink: &mut Sink) -> (Option<Duration>, Option<Durat
             sink,
             format_args!("is {}, longer than the interval of {}", print(timeout), print(interval)),
         )
-        .expected("at most the interval: the next try must find the last one ended");
+        .expected("a timeout no longer than the interval, so that checks do not overlap");
     }
     (interval, timeout)
 }
@@ -89,8 +89,8 @@ fn times(check: &Fields<'_>, sink: &mut Sink) -> (Option<Duration>, Option<Durat
 fn feedback(slot: &Slot<'_>, whose: Whose, sink: &mut Sink) -> Option<bool> {
     let feedback = slot.boolean(sink)?;
     if feedback && whose != Whose::Servers {
-        slot.wrong(sink, "is `true`, which means nothing to the hosts of the cluster")
-            .expected("it in a `check` under `backends` only, for real servers");
+        slot.conflict(sink, "only applies to real servers")
+            .hint("move the check under `backends`, or remove `feedback`");
     }
     Some(feedback)
 }
