@@ -22,7 +22,7 @@ use crate::own_address::{HERE, own_address};
 const PAYLOAD: u16 = 1232;
 
 /// Number of messages that do not answer our query until the server counts as broken.
-const STRANGERS: usize = 100;
+const UNRELATED_MAX: usize = 100;
 
 /// A query with its id.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ pub(crate) struct Wanted<'a> {
 
 impl Question {
     pub(crate) fn new(name: &str, record: onemac_definition::RecordType) -> Result<Self, String> {
-        let fail = |why: &dyn std::fmt::Display| format!("cannot ask for {name} {record}: {why}");
+        let fail = |why: &dyn std::fmt::Display| format!("cannot build a query for {name} {record}: {why}");
         let mut name = Name::from_ascii(name).map_err(|error| fail(&error))?;
         name.set_fqdn(true);
         let record: RecordType = record.as_str().parse().map_err(|error| fail(&error))?;
@@ -74,7 +74,10 @@ impl Question {
     fn judge(&self, message: &Message, wanted: Wanted<'_>) -> Result<(), String> {
         let rcode = rcode_name(message.metadata.response_code);
         if rcode != wanted.rcode.as_str() {
-            return Err(format!("answered {rcode} instead of {}", wanted.rcode));
+            return Err(format!("returned {rcode} instead of {}", wanted.rcode));
+        }
+        if let Some(why) = unanswered(message) {
+            return Err(why);
         }
         // A truncated answer sends the client to TCP: the server works.
         let (Some(data), false) = (wanted.answer, message.metadata.truncation) else { return Ok(()) };
@@ -84,10 +87,29 @@ impl Question {
             return Ok(());
         }
         match &found[..] {
-            [] => Err(format!("answered without a {} record instead of {data}", self.query.query_type)),
-            found => Err(format!("answered {} instead of {data}", shown(found.join(", ").as_bytes()))),
+            [] => Err(format!("returned no {} record, expected {data}", self.query.query_type)),
+            found => Err(format!("returned {} instead of {data}", shown(found.join(", ").as_bytes()))),
         }
     }
+}
+
+/// Explains a NOERROR response that says nothing about the name: a referral (RFC 2308, section 2.2), or an empty response from a
+/// server that is neither authoritative nor recursive. A real "no such record" (NODATA) is not one of these.
+fn unanswered(message: &Message) -> Option<String> {
+    let flags = &message.metadata;
+    let authority = |kind| message.authorities.iter().find(|record| record.record_type() == kind);
+    let is_empty = flags.response_code == ResponseCode::NoError && message.answers.is_empty();
+    if !is_empty || flags.authoritative || authority(RecordType::SOA).is_some() {
+        return None;
+    }
+    let what = match authority(RecordType::NS) {
+        Some(referral) => {
+            format!("referral to {} instead of an answer", shown(referral.name.to_ascii().as_bytes()))
+        }
+        None if flags.recursion_available || flags.truncation => return None,
+        None => "empty, non-authoritative response".to_owned(),
+    };
+    Some(format!("{what}; the server has not loaded the zone and does not recurse"))
 }
 
 /// Sends one datagram, and again after half of the time, since a datagram may be lost.
@@ -97,7 +119,7 @@ pub(crate) async fn ask_by_udp(
     wanted: Wanted<'_>,
     clock: Clock,
 ) -> Result<(), String> {
-    let mut strangers = 0;
+    let mut unrelated = 0;
     let asking = async {
         // The bind fails while the address is not on this host, when another host would answer.
         let there = UdpSocket::bind(ends.from).await?;
@@ -108,6 +130,7 @@ pub(crate) async fn ask_by_udp(
         };
         // Fails without the privilege, and then another host may answer.
         let _ = setsockopt(&socket, Mark, &HERE);
+        let _ = setsockopt(&socket, nix::sys::socket::sockopt::Priority, &HERE.cast_signed());
         tell_errors(&socket, ends.to)?;
         socket.send_to(&question.bytes, ends.to).await?;
         let mut again = std::pin::pin!(sleep_until(clock.part(0.5)));
@@ -128,19 +151,19 @@ pub(crate) async fn ask_by_udp(
             }
             if answer.is_some() && Some(from.ip()) == own {
                 return Err(io::Error::other(format!(
-                    "answers come from {}, and clients ignore them: let the server listen at {} itself",
+                    "responses come from {}, so clients ignore them; make the server bind to {} explicitly",
                     from.ip(),
                     ends.to.ip()
                 )));
             }
-            strangers += 1;
-            if strangers > STRANGERS {
+            unrelated += 1;
+            if unrelated > UNRELATED_MAX {
                 return Ok(None);
             }
         }
     };
-    let asked: Result<io::Result<_>, _> = clock.step("no answer", asking).await;
-    finish(asked, strangers).and_then(|answer| question.judge(&answer, wanted))
+    let asked: Result<io::Result<_>, _> = clock.step("no response", asking).await;
+    finish(asked, unrelated).and_then(|answer| question.judge(&answer, wanted))
 }
 
 /// Makes the kernel report ICMP errors, such as a closed port, to a socket that is not connected.
@@ -160,7 +183,7 @@ pub(crate) async fn ask_by_tcp(
     clock: Clock,
 ) -> Result<(), String> {
     let mut stream = Bounded::connect(ends, clock).await?;
-    let mut strangers = 0;
+    let mut unrelated = 0;
     let asking = async {
         let length = u16::try_from(question.bytes.len()).unwrap_or(u16::MAX).to_be_bytes();
         stream.write_all(&[&length[..], &question.bytes].concat()).await?;
@@ -170,31 +193,31 @@ pub(crate) async fn ask_by_tcp(
             if let Some(answer) = question.answered_by(&buffer) {
                 return Ok(Some(answer));
             }
-            strangers += 1;
-            if strangers > STRANGERS {
+            unrelated += 1;
+            if unrelated > UNRELATED_MAX {
                 return Ok(None);
             }
         }
     };
-    let asked: Result<std::io::Result<_>, _> = clock.step("no answer", asking).await;
-    finish(asked, strangers).and_then(|answer| question.judge(&answer, wanted))
+    let asked: Result<std::io::Result<_>, _> = clock.step("no response", asking).await;
+    finish(asked, unrelated).and_then(|answer| question.judge(&answer, wanted))
 }
 
 /// The result of a query. An error also mentions other messages that were received.
 fn finish(
     asked: Result<std::io::Result<Option<Message>>, String>,
-    strangers: usize,
+    unrelated: usize,
 ) -> Result<Message, String> {
     let why = match asked {
         Ok(Ok(Some(answer))) => return Ok(answer),
-        Ok(Ok(None)) => "no answer".to_owned(),
+        Ok(Ok(None)) => "no response".to_owned(),
         Ok(Err(error)) => io_text(&error),
         Err(late) => late,
     };
-    Err(match strangers {
+    Err(match unrelated {
         0 => why,
-        1 => format!("{why}, only a message that does not answer the question"),
-        _ => format!("{why}, only {strangers} messages that do not answer the question"),
+        1 => format!("{why}, only a message that does not match the query"),
+        _ => format!("{why}, only {unrelated} messages that do not match the query"),
     })
 }
 

@@ -22,6 +22,7 @@ use tokio::runtime::Handle;
 use crate::clock::Clock;
 use crate::failure::{SHOWN, io_text, shown};
 use crate::own_address::GROUP;
+use crate::sandbox::Sandbox;
 
 /// Default user of a command.
 const USER: &str = "nobody";
@@ -96,34 +97,48 @@ pub(crate) async fn run(
     lingering: &mut Option<Running>,
 ) -> Result<Vec<u8>, String> {
     if lingering.as_mut().is_some_and(|earlier| earlier.status().is_none()) {
-        return Err("the command of an earlier try was killed and has not ended yet".to_owned());
+        return Err("the previous run of the command was killed but has not exited yet".to_owned());
     }
     *lingering = None;
     let (mut running, mut output) = start(command, user, given)?;
     let mut said = Said::default();
-    let watched = clock.step("did not end", watch(&running, &mut output, &mut said)).await;
+    let watched = clock.step("did not finish", watch(&running, &mut output, &mut said)).await;
     // Kills the rest of the group too. Its number is still ours, since the leader has not been reaped.
     running.kill();
     said.take_what_is_there(&output);
+    let has_exited = matches!(watched, Ok(Ok(())));
     let why = match (watched, running.status()) {
         (Ok(Ok(())), Some(status)) if status.success() => return Ok(said.first),
         (Ok(Ok(())), Some(status)) => status_text(status),
-        (Ok(Ok(())), None) => "its end was not reported".to_owned(),
+        (Ok(Ok(())), None) => "the exit status of the command is unknown".to_owned(),
         (Ok(Err(why)) | Err(why), _) => why,
     };
     if !running.reaped {
         *lingering = Some(running);
     }
-    match shown(&said.last) {
-        said if said.is_empty() => Err(why),
-        said => Err(format!("{why}: {said}")),
-    }
+    let output = shown(&said.last);
+    // Hints are about the `user` key and the service being checked, neither of which a hook has.
+    let is_check = !matches!(given, Given::Input(_));
+    let hint = (has_exited && is_check)
+        .then(|| Sandbox::detect(unprivileged(user)).hint(command, &output))
+        .flatten();
+    let why = if output.is_empty() { why } else { format!("{why}: {output}") };
+    Err(match hint {
+        Some(hint) => format!("{why} ({hint})"),
+        None => why,
+    })
+}
+
+/// The name of the user that a check runs as; `None` for root.
+fn unprivileged(user: Option<&str>) -> Option<&str> {
+    let default = if geteuid().is_root() { USER } else { "the agent's user" };
+    Some(user.unwrap_or(default)).filter(|user| !matches!(*user, "root" | "0"))
 }
 
 fn start(command: &[String], user: Option<&str>, given: Given<'_>) -> Result<(Running, Receiver), String> {
     let is_check = !matches!(given, Given::Input(_));
     let mut prepared = prepare(command, user, is_check)?;
-    let fail = |error: io::Error| format!("the command cannot be started: {}", io_text(&error));
+    let fail = |error: io::Error| format!("cannot start the command: {}", io_text(&error));
     match given {
         Given::Nothing => {}
         Given::Server(server) => {
@@ -177,7 +192,7 @@ fn watched(process: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 /// Builds the command, run by setpriv, without options that would make the standard library fork.
 fn prepare(command: &[String], user: Option<&str>, is_check: bool) -> Result<Command, String> {
     let Some(setpriv) = SETPRIV.iter().find(|path| Path::new(path).exists()) else {
-        return Err(format!("the command cannot be started: {} is missing (package util-linux)", SETPRIV[0]));
+        return Err(format!("cannot start the command: {} is missing; install util-linux", SETPRIV[0]));
     };
     let mut prepared = Command::new(setpriv);
     // The command is killed with the agent.
@@ -215,11 +230,13 @@ fn identity(user: Option<&str>) -> Result<Option<(u32, u32)>, String> {
     let user = user.unwrap_or(USER);
     let users =
         fs::read_to_string("/etc/passwd").map_err(|e| format!("cannot read /etc/passwd: {}", io_text(&e)))?;
-    let (uid, gid) = find_user(&users, user).ok_or_else(|| format!("/etc/passwd has no user {user}"))?;
+    let (uid, gid) = find_user(&users, user).ok_or_else(|| {
+        format!("user {user} does not exist in /etc/passwd; for an LDAP or NIS user, give the numeric ID")
+    })?;
     match (uid == own.as_raw(), own.is_root()) {
         (true, _) => Ok(None),
         (false, true) => Ok(Some((uid, gid))),
-        (false, false) => Err(format!("the agent has to be root to run a command as {user}")),
+        (false, false) => Err(format!("the agent must run as root to run a command as {user}")),
     }
 }
 
@@ -318,9 +335,9 @@ impl Said {
 
 fn status_text(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
-        (Some(code), _) => format!("ended with status {code}"),
+        (Some(code), _) => format!("exited with status {code}"),
         (None, Some(signal)) => format!("was killed by signal {signal}"),
-        (None, None) => "ended in an unknown way".to_owned(),
+        (None, None) => "exited for an unknown reason".to_owned(),
     }
 }
 

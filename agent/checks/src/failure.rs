@@ -86,11 +86,11 @@ mod tests {
     #[test]
     fn a_failure_is_one_sentence() {
         let place = "192.0.2.53:53".parse().unwrap();
-        let failure = Failure::at(place, Protocol::Udp, "no answer within 500 ms".to_owned());
-        assert_eq!(failure.to_string(), "192.0.2.53:53/udp: no answer within 500 ms");
+        let failure = Failure::at(place, Protocol::Udp, "no response within 500 ms".to_owned());
+        assert_eq!(failure.to_string(), "192.0.2.53:53/udp: no response within 500 ms");
         assert_eq!(
             failure.with_others(2).to_string(),
-            "192.0.2.53:53/udp: no answer within 500 ms (2 more failed)"
+            "192.0.2.53:53/udp: no response within 500 ms (2 more failed)"
         );
         let v6 =
             Failure::at("[2001:db8::1]:25".parse().unwrap(), Protocol::Tcp, "connection refused".to_owned());

@@ -66,14 +66,23 @@ where
         .header(USER_AGENT, concat!("onemac/", env!("CARGO_PKG_VERSION"), " health check"))
         .header(CONNECTION, "close")
         .body(Empty::<Bytes>::new())
-        .map_err(|error| format!("such a request cannot be sent: {error}"))?;
+        .map_err(|error| format!("cannot build the HTTP request: {error}"))?;
     let shaken = http1::Builder::new().max_buf_size(HEAD_MAX).handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = shaken.map_err(|error| text(&error))?;
     // The task ends with this function, since a dropped `JoinSet` ends its tasks.
     let mut tasks = JoinSet::new();
     tasks.spawn(connection);
-    let answer =
-        clock.step("no answer", sender.send_request(request)).await?.map_err(|error| text(&error))?;
+    let answer = match clock.step("no response", sender.send_request(request)).await? {
+        Ok(answer) => answer,
+        // The connection failed before the request was sent, and only its task knows why.
+        Err(error) if error.is_canceled() || error.is_closed() => {
+            return Err(match clock.step("no response", tasks.join_next()).await? {
+                Some(Ok(Err(cause))) => text(&cause),
+                _ => "connection closed before the request was sent".to_owned(),
+            });
+        }
+        Err(error) => return Err(text(&error)),
+    };
     judge_head(answer.status(), answer.headers(), wanted)?;
     let judged = async {
         match wanted.digest {
@@ -81,17 +90,17 @@ where
             None => judge_body(answer, wanted.body).await,
         }
     };
-    clock.step("the body did not end", judged).await?
+    clock.step("the response body did not finish", judged).await?
 }
 
 fn judge_head(status: StatusCode, headers: &HeaderMap, wanted: Wanted<'_>) -> Result<(), String> {
     match wanted.status {
-        [] if !(status.is_success() || status.is_redirection()) => return Err(format!("answered {status}")),
+        [] if !(status.is_success() || status.is_redirection()) => return Err(format!("returned {status}")),
         [wanted] if wanted.start() == wanted.end() && !wanted.contains(&status.as_u16()) => {
-            return Err(format!("answered {status} instead of {}", wanted.start()));
+            return Err(format!("returned {status} instead of {}", wanted.start()));
         }
         [_, ..] if !wanted.status.iter().any(|range| range.contains(&status.as_u16())) => {
-            return Err(format!("answered {status}, which is not among the right ones (`status`)"));
+            return Err(format!("returned {status}, which is not listed in `status`"));
         }
         _ => {}
     }
@@ -102,7 +111,7 @@ fn judge_head(status: StatusCode, headers: &HeaderMap, wanted: Wanted<'_>) -> Re
     }
     Err(match found.iter().next() {
         Some(other) => format!("header {name} is “{}” instead of “{value}”", shown(other.as_bytes())),
-        None => format!("no header {name}"),
+        None => format!("the response has no {name} header"),
     })
 }
 
@@ -181,14 +190,14 @@ async fn judge_whole(
 
 fn text(error: &hyper::Error) -> String {
     if error.is_incomplete_message() {
-        return "connection closed before the answer's end".to_owned();
+        return "connection closed before the response was complete".to_owned();
     }
     match error.source() {
         Some(cause) => match cause.downcast_ref::<std::io::Error>() {
             Some(cause) => io_text(cause),
-            None => format!("no answer in HTTP/1: {error}: {cause}"),
+            None => format!("invalid HTTP/1 response: {error}: {cause}"),
         },
-        None => format!("no answer in HTTP/1: {error}"),
+        None => format!("invalid HTTP/1 response: {error}"),
     }
 }
 

@@ -19,6 +19,7 @@ mod http;
 mod md5;
 mod own_address;
 mod runner;
+mod sandbox;
 mod smtp;
 mod tls;
 mod trier;

@@ -110,7 +110,7 @@ impl Runner {
             Everyone { results, lost: Arc::clone(&lost), sockets: Arc::new(Semaphore::new(SOCKETS)), clock };
         thread::Builder::new().name("checks".into()).spawn(move || {
             if let Err(error) = take_ordinary_priority() {
-                tracing::error!("no service is checked: the thread keeps its real-time priority: {error}");
+                tracing::error!("health checks are not running because their thread cannot drop its real-time priority: {error}");
                 return;
             }
             runtime.block_on(all.serve(ordered, Rng::with_seed(seed)));

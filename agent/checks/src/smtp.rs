@@ -26,7 +26,7 @@ pub(crate) async fn greet(stream: Bounded, host: Option<&str>, clock: Clock) -> 
     let own = rustix::system::uname();
     let name = host.map_or_else(|| own.nodename().to_string_lossy(), Into::into);
     say(&mut stream, &format!("EHLO {name}"), clock).await?;
-    expect(&mut stream, "250", "no answer to EHLO", clock).await?;
+    expect(&mut stream, "250", "no reply to EHLO", clock).await?;
     // Without a QUIT, or if we did not read the answer, the server would complain in its log.
     tokio::spawn(timeout(GOODBYE, async move {
         stream.write_all(b"QUIT\r\n").await?;
@@ -37,7 +37,7 @@ pub(crate) async fn greet(stream: Bounded, host: Option<&str>, clock: Clock) -> 
 
 async fn say(stream: &mut Stream, line: &str, clock: Clock) -> Result<(), String> {
     let line = format!("{line}\r\n");
-    let said = clock.step("nothing was taken", stream.write_all(line.as_bytes())).await?;
+    let said = clock.step("could not send EHLO", stream.write_all(line.as_bytes())).await?;
     said.map_err(|error| io_text(&error))
 }
 
@@ -46,7 +46,7 @@ async fn expect(stream: &mut Stream, code: &str, missing: &str, clock: Clock) ->
     if last.starts_with(code.as_bytes()) {
         return Ok(());
     }
-    Err(format!("answered “{}” instead of {code}", shown(&last)))
+    Err(format!("replied “{}” instead of {code}", shown(&last)))
 }
 
 /// The last line of a reply: the one without a hyphen after the code.
@@ -61,5 +61,5 @@ async fn reply(stream: &mut Stream) -> io::Result<Vec<u8>> {
             _ => return Ok(line),
         }
     }
-    Err(io::Error::other(format!("a reply of more than {LINES_MAX} lines")))
+    Err(io::Error::other(format!("the reply has more than {LINES_MAX} lines")))
 }

@@ -133,7 +133,11 @@ impl Trier {
             CheckKind::Tcp => Bounded::connect(ends, clock).await.map(|_| None),
             CheckKind::Tls { tls } => {
                 let stream = Bounded::connect(ends, clock).await?;
-                tls::handshake(stream, to.ip(), tls, base, &[], clock).await.map(|_| None)
+                tls::handshake(stream, to.ip(), tls, base, None, clock)
+                    .await?
+                    .close(clock)
+                    .await
+                    .map(|()| None)
             }
             CheckKind::Http { tls, path, host, status, header, body, digest } => {
                 let stream = Bounded::connect(ends, clock).await?;
@@ -141,8 +145,8 @@ impl Trier {
                 let (header, body, digest) = (header.as_ref(), body.as_deref(), digest.as_deref());
                 let wanted = http::Wanted { status, header, body, digest };
                 let Some(tls) = tls else { return http::ask(stream, path, &host, wanted, clock).await };
-                let stream = tls::handshake(stream, to.ip(), tls, base, &[b"http/1.1"], clock).await?;
-                http::ask(tls::Closing(stream), path, &host, wanted, clock).await
+                let stream = tls::handshake(stream, to.ip(), tls, base, Some(tls::HTTP_1_1), clock).await?;
+                http::ask(stream, path, &host, wanted, clock).await
             }
             CheckKind::Dns { query, record, rcode, answer } => {
                 let question = dns::Question::new(query, *record)?;

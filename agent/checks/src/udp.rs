@@ -23,10 +23,10 @@ pub(crate) async fn ask(ends: Ends, send: &Bytes, reply: Option<&Bytes>, clock: 
         buffer.truncate(length);
         Ok::<_, std::io::Error>(buffer)
     };
-    match (clock.step("no answer", asking).await, reply) {
+    match (clock.step("no response", asking).await, reply) {
         (Ok(Ok(answer)), Some(wanted)) if !wanted.agree_with(&answer) => {
             let begin = &answer[..answer.len().min(wanted.len())];
-            Err(format!("answered {} instead of {wanted}", Bytes::from(begin)))
+            Err(format!("replied {} instead of {wanted}", Bytes::from(begin)))
         }
         (Ok(Ok(_)), _) | (Err(_), None) => Ok(()),
         (Ok(Err(error)), _) => Err(io_text(&error)),

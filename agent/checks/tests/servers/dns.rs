@@ -2,7 +2,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use hickory_proto::op::{Message, OpCode, Query, ResponseCode};
-use hickory_proto::rr::rdata::A;
+use hickory_proto::rr::rdata::{A, NS, SOA};
 use hickory_proto::rr::{Name, RData, Record};
 use onemac_checks::{Target, try_once};
 use onemac_definition::{CheckKind, Protocol, Rcode, RecordType};
@@ -32,6 +32,7 @@ fn target(port: u16, protocols: &[Protocol], timeout: Duration) -> Target {
 /// A correct answer with this address.
 fn answer(question: &Message, address: A) -> Message {
     let mut answer = Message::response(question.metadata.id, OpCode::Query);
+    answer.metadata.authoritative = true;
     answer.add_query(question.queries[0].clone());
     answer.add_answer(Record::from_rdata(question.queries[0].name.clone(), 60, RData::A(address)));
     answer
@@ -93,7 +94,7 @@ async fn an_answer_as_wanted_is_well() {
 
 #[tokio::test]
 async fn a_wrong_answer_is_told() {
-    assert_eq!(said(&check(Some("192.0.2.8")), right, LONG).await, "answered 192.0.2.7 instead of 192.0.2.8");
+    assert_eq!(said(&check(Some("192.0.2.8")), right, LONG).await, "returned 192.0.2.7 instead of 192.0.2.8");
     let empty = |question: &Message| {
         let mut empty = answer(question, ADDRESS);
         empty.answers.clear();
@@ -102,7 +103,7 @@ async fn a_wrong_answer_is_told() {
     assert_eq!(said(&check(None), empty, LONG).await, "");
     assert_eq!(
         said(&check(Some("192.0.2.7")), empty, LONG).await,
-        "answered without a A record instead of 192.0.2.7"
+        "returned no A record, expected 192.0.2.7"
     );
 }
 
@@ -113,7 +114,7 @@ async fn another_response_code_is_told() {
             Message::error_msg(question.metadata.id, OpCode::Query, ResponseCode::ServFail).to_vec().unwrap(),
         ]
     };
-    assert_eq!(said(&check(None), failing, LONG).await, "answered SERVFAIL instead of NOERROR");
+    assert_eq!(said(&check(None), failing, LONG).await, "returned SERVFAIL instead of NOERROR");
     let wanted = CheckKind::Dns {
         query: "example.org".to_owned(),
         record: RecordType::Soa,
@@ -142,13 +143,13 @@ async fn messages_that_do_not_answer_the_question_are_passed_over() {
     let target = target(serve_tcp(strangers).await, &[Protocol::Tcp], SHORT);
     let said_so = try_once(&check(None), &target).await.unwrap_err().to_string();
     assert!(
-        said_so.ends_with("no answer within 300 ms, only 4 messages that do not answer the question"),
+        said_so.ends_with("no response within 300 ms, only 4 messages that do not match the query"),
         "{said_so}"
     );
     let many = |question: &Message| (0..100).flat_map(|_| strangers(question)).collect();
     assert_eq!(
         said(&check(None), many, LONG).await,
-        "no answer, only 101 messages that do not answer the question"
+        "no response, only 101 messages that do not match the query"
     );
 }
 
@@ -158,6 +159,7 @@ async fn a_truncated_answer_is_an_answer() {
         let mut truncated = answer(question, ADDRESS).truncate();
         truncated.answers.clear();
         truncated.metadata.truncation = true;
+        truncated.metadata.authoritative = false;
         vec![truncated.to_vec().unwrap()]
     };
     assert_eq!(said(&check(Some("192.0.2.9")), truncated, LONG).await, "");
@@ -172,7 +174,7 @@ async fn a_server_that_answers_by_tcp_alone_is_ill_where_udp_is_served() {
     let silent = UdpSocket::bind((HERE, port)).await.unwrap();
     let said =
         try_once(&check(None), &Target { timeout: SHORT, ..both.clone() }).await.unwrap_err().to_string();
-    assert_eq!(said, format!("127.0.0.1:{port}/udp: no answer within 300 ms"));
+    assert_eq!(said, format!("127.0.0.1:{port}/udp: no response within 300 ms"));
     drop(silent);
     serve_udp(port, right).await;
     assert_eq!(try_once(&check(None), &both).await, Ok(()));
@@ -212,5 +214,43 @@ async fn a_server_that_answers_too_late_is_ill_every_time() {
         }
         let (answer, from) = late.take().unwrap();
         let _ = socket.send_to(&answer[0], from).await;
+    }
+}
+
+/// A non-authoritative NOERROR response without answers, with NS or SOA records in its authority section.
+fn no_answers<const RECURSIVE: bool, const HAS_NS: bool, const HAS_SOA: bool>(
+    question: &Message,
+) -> Vec<Vec<u8>> {
+    let mut response = Message::response(question.metadata.id, OpCode::Query);
+    response.add_query(question.queries[0].clone());
+    response.metadata.recursion_available = RECURSIVE;
+    let zone = Name::from_ascii("example.org.").unwrap();
+    let ns = HAS_NS.then(|| RData::NS(NS(zone.clone())));
+    let soa = HAS_SOA.then(|| RData::SOA(SOA::new(zone.clone(), zone.clone(), 1, 60, 60, 60, 60)));
+    for data in [ns, soa].into_iter().flatten() {
+        response.add_authority(Record::from_rdata(zone.clone(), 60, data));
+    }
+    vec![response.to_vec().unwrap()]
+}
+
+#[tokio::test]
+async fn referral_is_unhealthy() {
+    for referral in [no_answers::<false, true, false> as Answers, no_answers::<true, true, false>] {
+        let said = said(&check(None), referral, LONG).await.to_ascii_lowercase();
+        assert!(said.starts_with("referral to example.org. instead of an answer"), "{said}");
+    }
+    let said = said(&check(None), no_answers::<false, false, false>, LONG).await;
+    assert!(said.starts_with("empty, non-authoritative response"), "{said}");
+}
+
+/// The three forms of NODATA in RFC 2308, section 2.2.
+#[tokio::test]
+async fn nodata_from_a_resolver_is_healthy() {
+    for nodata in [
+        no_answers::<true, true, true> as Answers,
+        no_answers::<true, false, true>,
+        no_answers::<true, false, false>,
+    ] {
+        assert_eq!(said(&check(None), nodata, LONG).await, "");
     }
 }

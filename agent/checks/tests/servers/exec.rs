@@ -44,11 +44,11 @@ async fn wait_for_the_end_of(process: i32) {
 #[tokio::test]
 async fn the_status_decides_and_the_last_words_are_told() {
     assert_eq!(said("echo all is well", LONG).await, "");
-    assert_eq!(said("exit 3", LONG).await, "ended with status 3");
-    assert_eq!(said("echo out; echo error >&2; exit 2", LONG).await, "ended with status 2: out error");
+    assert_eq!(said("exit 3", LONG).await, "exited with status 3");
+    assert_eq!(said("echo out; echo error >&2; exit 2", LONG).await, "exited with status 2: out error");
     assert_eq!(said("kill -9 $$", LONG).await, "was killed by signal 9");
     let long = said("i=0; while [ $i -lt 300 ]; do i=$((i+1)); echo line $i; done; exit 1", LONG).await;
-    assert!(long.starts_with("ended with status 1: ") && long.ends_with("line 299 line 300"), "{long}");
+    assert!(long.starts_with("exited with status 1: ") && long.ends_with("line 299 line 300"), "{long}");
     assert!(long.len() < 230, "{long}");
 }
 
@@ -72,7 +72,7 @@ async fn a_command_that_is_not_there_is_told() {
 async fn an_unknown_user_is_told() {
     let check = exec("true", Some("no-such-user"));
     let said = try_once(&check, &target(LONG)).await.unwrap_err().to_string();
-    assert_eq!(said, "/etc/passwd has no user no-such-user");
+    assert!(said.starts_with("user no-such-user does not exist in /etc/passwd"), "{said}");
 }
 
 #[tokio::test]
@@ -80,43 +80,46 @@ async fn it_runs_unprivileged_with_a_small_environment_and_nothing_else_open() {
     let who = said("id -un; exit 1", LONG).await;
     let rights = said("grep -e NoNewPrivs -e CapEff /proc/self/status; exit 1", LONG).await;
     if geteuid().is_root() {
-        assert_eq!(who, "ended with status 1: nobody");
-        assert_eq!(rights, "ended with status 1: CapEff: 0000000000000000 NoNewPrivs: 1");
+        assert_eq!(who, "exited with status 1: nobody");
+        assert_eq!(rights, "exited with status 1: CapEff: 0000000000000000 NoNewPrivs: 1");
         let root = try_once(&exec("id -un; exit 1", Some("root")), &target(LONG)).await;
-        assert_eq!(root.unwrap_err().to_string(), "ended with status 1: root");
+        assert_eq!(root.unwrap_err().to_string(), "exited with status 1: root");
     } else {
-        assert_ne!(who, "ended with status 1: root");
+        assert_ne!(who, "exited with status 1: root");
     }
     let environment = said("tr '\\0' ' ' </proc/self/environ; exit 1", LONG).await;
-    let words = environment.strip_prefix("ended with status 1: ").unwrap().split(' ');
+    let words = environment.strip_prefix("exited with status 1: ").unwrap().split(' ');
     let mut names: Vec<_> = words.map(|word| word.split('=').next().unwrap()).collect();
     names.sort_unstable();
     assert_eq!(names, ["LC_ALL", "PATH"]);
-    assert_eq!(said("readlink /proc/self/fd/0; pwd; exit 1", LONG).await, "ended with status 1: /dev/null /");
+    assert_eq!(
+        said("readlink /proc/self/fd/0; pwd; exit 1", LONG).await,
+        "exited with status 1: /dev/null /"
+    );
     // An open file without close-on-exec, as C libraries have them.
     let _unmarked = nix::unistd::dup(std::fs::File::open("/dev/null").unwrap()).unwrap();
     // The fourth descriptor is the directory that ls reads.
-    assert_eq!(said("ls /proc/self/fd; exit 1", LONG).await, "ended with status 1: 0 1 2 3");
+    assert_eq!(said("ls /proc/self/fd; exit 1", LONG).await, "exited with status 1: 0 1 2 3");
 }
 
 #[tokio::test]
 async fn a_command_that_hangs_is_killed_at_the_timeout() {
     let hung = said("echo $$; exec sleep 1000", SHORT).await;
-    assert!(hung.starts_with("did not end within 300 ms: "), "{hung}");
+    assert!(hung.starts_with("did not finish within 300 ms: "), "{hung}");
     wait_for_the_end_of(last_number(&hung)).await;
 }
 
 #[tokio::test]
 async fn no_signal_that_can_be_ignored_is_used() {
     let stubborn = said("trap '' TERM INT HUP; echo $$; while :; do sleep 1; done", SHORT).await;
-    assert!(stubborn.starts_with("did not end within 300 ms: "), "{stubborn}");
+    assert!(stubborn.starts_with("did not finish within 300 ms: "), "{stubborn}");
     wait_for_the_end_of(last_number(&stubborn)).await;
 }
 
 #[tokio::test]
 async fn what_it_has_forked_ends_with_it() {
     let forked = said("sleep 1000 & echo $!; exit 1", LONG).await;
-    assert!(forked.starts_with("ended with status 1: "), "{forked}");
+    assert!(forked.starts_with("exited with status 1: "), "{forked}");
     wait_for_the_end_of(last_number(&forked)).await;
     assert_eq!(said("sleep 1000 & exit 0", LONG).await, "");
 }
@@ -124,7 +127,7 @@ async fn what_it_has_forked_ends_with_it() {
 #[tokio::test]
 async fn who_leaves_the_group_and_keeps_the_output_open_is_not_waited_for() {
     let left = said("setsid sleep 1000 & echo $!; sleep 0.2; exit 1", LONG).await;
-    assert!(left.starts_with("ended with status 1: "), "{left}");
+    assert!(left.starts_with("exited with status 1: "), "{left}");
     let left = last_number(&left);
     assert!(Path::new(&format!("/proc/{left}")).exists(), "it was not asked to end");
     kill_process(Pid::from_raw(left).unwrap(), Signal::KILL).unwrap();
@@ -144,7 +147,7 @@ async fn many_children_end_at_once() {
         Duration::from_secs(5),
     );
     let many = many.await;
-    assert!(many.starts_with("did not end within 5 s: "), "{many}");
+    assert!(many.starts_with("did not finish within 5 s: "), "{many}");
     wait_for_the_end_of(last_number(&many)).await;
 }
 
@@ -227,4 +230,13 @@ async fn a_command_is_started_without_fork() {
     assert_eq!(unsafe { pthread_atfork(Some(count), None, None) }, 0);
     assert_eq!(said("true", LONG).await, "");
     assert_eq!(FORKS.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test]
+async fn refused_signal_says_how_to_run_as_root() {
+    // Process 1 belongs to root, and signal 0 only tests the permission.
+    for script in ["kill -0 1", "kill -0 1 2>/dev/null"] {
+        let said = said(script, LONG).await;
+        assert!(said.ends_with("; set `user: root` if it needs privileges)"), "{said}");
+    }
 }

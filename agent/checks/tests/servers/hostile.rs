@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::support::{LONG, SHORT, closed_port, failure, listen_on, serve, target};
 
 fn tls() -> TlsOptions {
-    TlsOptions { name: Some("www.example".to_owned()), ca: None, verify: false }
+    TlsOptions { name: Some("www.example".to_owned()), verify: false, ..TlsOptions::default() }
 }
 
 fn http(tls: Option<TlsOptions>, body: Option<&str>) -> CheckKind {
@@ -138,17 +138,17 @@ async fn who_sends_a_byte_now_and_then_is_ill_at_the_timeout() {
     }
     let port = serve(trickle).await;
     let said = failure(&http(None, None), &target(port, SHORT)).await;
-    assert_eq!(said, "no answer within 300 ms");
+    assert_eq!(said, "no response within 300 ms");
 }
 
 #[tokio::test]
 async fn a_head_without_end_is_not_read_for_ever() {
     let port = serve(|stream| repeat(stream, "HTTP/1.1 200 OK\r\n", "X-More: more and more\r\n")).await;
     let said = failure(&http(None, None), &target(port, LONG)).await;
-    assert!(said.starts_with("no answer in HTTP/1: "), "{said}");
+    assert!(said.starts_with("invalid HTTP/1 response: "), "{said}");
     let port = serve(|stream| repeat(stream, "HTTP/1.1 200 OK\r\nX-Long: ", "more and more")).await;
     let said = failure(&http(None, None), &target(port, LONG)).await;
-    assert!(said.starts_with("no answer in HTTP/1: "), "{said}");
+    assert!(said.starts_with("invalid HTTP/1 response: "), "{said}");
     let port = serve(|stream| repeat(stream, "", "HTTP/1.1 100 Continue\r\n\r\n")).await;
     let said = failure(&http(None, None), &target(port, LONG)).await;
     assert_eq!(said, "the server sent more than 256 KiB");
@@ -170,17 +170,17 @@ async fn a_body_that_stalls_is_ill_at_the_timeout() {
         listen_on(stream).await;
     }
     let said = failure(&http(None, None), &target(serve(stall).await, SHORT)).await;
-    assert_eq!(said, "the body did not end within 300 ms");
+    assert_eq!(said, "the response body did not finish within 300 ms");
 }
 
 #[tokio::test]
 async fn a_reply_without_end_is_not_read_for_ever() {
     let smtp = CheckKind::Smtp { host: None };
     let port = serve(|stream| repeat(stream, "", "220-and then\r\n")).await;
-    assert_eq!(failure(&smtp, &target(port, LONG)).await, "a reply of more than 100 lines");
+    assert_eq!(failure(&smtp, &target(port, LONG)).await, "the reply has more than 100 lines");
     let port = serve(|stream| repeat(stream, "554 ", "no ")).await;
     let said = failure(&smtp, &target(port, LONG)).await;
-    assert!(said.starts_with("answered “554 no no") && said.ends_with("…” instead of 220"), "{said}");
+    assert!(said.starts_with("replied “554 no no") && said.ends_with("…” instead of 220"), "{said}");
 }
 
 #[tokio::test]

@@ -58,15 +58,15 @@ async fn any_success_or_redirection_is_well_where_no_status_is_named() {
     assert_eq!(said(&check(), OK).await, "");
     assert_eq!(said(&check(), "HTTP/1.1 301 Moved Permanently").await, "");
     assert_eq!(said(&check(), "HTTP/1.0 204 No Content").await, "");
-    assert_eq!(said(&check(), "HTTP/1.1 404 Not Found").await, "answered 404 Not Found");
-    assert_eq!(said(&check(), "HTTP/1.1 503 Service Unavailable").await, "answered 503 Service Unavailable");
+    assert_eq!(said(&check(), "HTTP/1.1 404 Not Found").await, "returned 404 Not Found");
+    assert_eq!(said(&check(), "HTTP/1.1 503 Service Unavailable").await, "returned 503 Service Unavailable");
 }
 
 #[tokio::test]
 async fn a_named_status_is_demanded() {
     let check = Check { status: vec![404..=404], ..check() };
     assert_eq!(said(&check, "HTTP/1.1 404 Not Found").await, "");
-    assert_eq!(said(&check, OK).await, "answered 200 OK instead of 404");
+    assert_eq!(said(&check, OK).await, "returned 200 OK instead of 404");
 }
 
 #[tokio::test]
@@ -74,7 +74,7 @@ async fn one_of_several_statuses_is_demanded() {
     let check = Check { status: vec![200..=299, 401..=401], ..check() };
     assert_eq!(said(&check, OK).await, "");
     assert_eq!(said(&check, "HTTP/1.1 401 Unauthorized").await, "");
-    let wrong = "answered 301 Moved Permanently, which is not among the right ones (`status`)";
+    let wrong = "returned 301 Moved Permanently, which is not listed in `status`";
     assert_eq!(said(&check, "HTTP/1.1 301 Moved Permanently").await, wrong);
 }
 
@@ -83,7 +83,7 @@ async fn a_header_is_demanded() {
     let wants = |name, value| Check { header: Some((name, value)), ..check() };
     assert_eq!(said(&wants("x-ready", "yes"), OK).await, "");
     assert_eq!(said(&wants("x-ready", "maybe"), OK).await, "header x-ready is “no” instead of “maybe”");
-    assert_eq!(said(&wants("x-other", "yes"), OK).await, "no header x-other");
+    assert_eq!(said(&wants("x-other", "yes"), OK).await, "the response has no x-other header");
 }
 
 #[tokio::test]
@@ -155,7 +155,7 @@ async fn over_tls_the_certificate_counts_first() {
     let tls = TlsOptions {
         name: Some("www.example".to_owned()),
         ca: Some(authority.file.0.to_path_buf()),
-        verify: true,
+        ..TlsOptions::default()
     };
     let kind =
         Check { host: Some("www.example"), body: Some("host: www.example"), ..check() }.kind(Some(tls));
@@ -182,7 +182,7 @@ async fn over_tls_the_end_of_the_connection_ends_the_body() {
         })
     };
     // The body is read to its end, since no text is looked for.
-    let kind = check().kind(Some(TlsOptions { name: None, ca: None, verify: false }));
+    let kind = check().kind(Some(TlsOptions { verify: false, ..TlsOptions::default() }));
     let port = serve("HTTP/1.0 200 OK\r\n\r\nhello").await;
     assert_eq!(failure(&kind, &target(port, LONG)).await, "");
     let port = serve("HTTP/1.0 200 OK\r\nContent-Length: 9\r\n\r\nhello").await;

@@ -10,4 +10,5 @@ mod runner;
 mod smtp;
 mod support;
 mod tls;
+mod tls_interop;
 mod udp;

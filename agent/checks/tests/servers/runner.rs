@@ -149,7 +149,7 @@ async fn who_waits_for_a_place_fails_no_sooner() {
     let found = gather(&mut results, 31, 2).await;
     assert!(found["good"].iter().all(|outcome| outcome.result.is_ok()));
     let why = found["silent 0"][0].result.clone().unwrap_err();
-    assert!(why.ends_with("no answer within 500 ms (63 more failed)"), "{why}");
+    assert!(why.ends_with("no response within 500 ms (63 more failed)"), "{why}");
     // 256, and connections whose end the server has not noticed yet.
     assert!(MOST.load(Ordering::SeqCst) <= 2 * 256, "{MOST:?} sockets at once");
 }
@@ -247,5 +247,5 @@ fn the_thread_has_ordinary_priority_and_so_have_commands() {
         results.blocking_recv().unwrap().result.unwrap_err()
     });
     // The policy of SCHED_OTHER is 0.
-    assert_eq!(policy.join().unwrap(), "ended with status 1: 0");
+    assert_eq!(policy.join().unwrap(), "exited with status 1: 0");
 }

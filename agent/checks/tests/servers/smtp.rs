@@ -55,7 +55,7 @@ async fn without_a_name_it_says_the_host_s() {
 #[tokio::test]
 async fn another_reply_is_told() {
     let (greeting, _) = said(None, &["554-no\r\n554 go \x1b[1maway\r\n"]).await;
-    assert_eq!(greeting, "answered “554 go [1maway” instead of 220");
+    assert_eq!(greeting, "replied “554 go [1maway” instead of 220");
     let (ehlo, _) = said(None, &["220 ready\r\n", "502 what\r\n"]).await;
-    assert_eq!(ehlo, "answered “502 what” instead of 250");
+    assert_eq!(ehlo, "replied “502 what” instead of 250");
 }

@@ -4,6 +4,7 @@ use super::certificates::{Authority, File, self_signed_server, serve};
 use super::support::{LONG, failure, target};
 
 const NAME: &str = "www.site.example";
+const UNTRUSTED: &str = "the certificate's issuer is not trusted; set `ca`, or make the server send its intermediate certificates";
 
 fn check(name: Option<&str>, ca: Option<&File>, verify: bool) -> CheckKind {
     CheckKind::Tls {
@@ -11,6 +12,7 @@ fn check(name: Option<&str>, ca: Option<&File>, verify: bool) -> CheckKind {
             name: name.map(ToOwned::to_owned),
             ca: ca.map(|file| file.0.to_path_buf()),
             verify,
+            client: None,
         },
     }
 }
@@ -35,7 +37,7 @@ async fn without_a_name_the_certificate_must_bear_the_address() {
     assert_eq!(said(authority.server(&["127.0.0.1"]), &check).await, "");
     assert_eq!(
         said(authority.server(&["127.0.0.2"]), &check).await,
-        "the certificate is for 127.0.0.2, not 127.0.0.1"
+        "the certificate is for 127.0.0.2, not 127.0.0.1; set `host` to a name in the certificate"
     );
 }
 
@@ -61,13 +63,16 @@ async fn an_expired_certificate_is_told() {
 async fn a_certificate_of_a_stranger_is_not_trusted() {
     let (ours, theirs) = (Authority::new(), Authority::named("theirs"));
     let check = check(Some(NAME), Some(&ours.file), true);
-    assert_eq!(said(theirs.server(&[NAME]), &check).await, "the certificate's issuer is not trusted");
+    assert_eq!(said(theirs.server(&[NAME]), &check).await, UNTRUSTED);
     let (server, _) = self_signed_server(&[NAME], false);
-    assert_eq!(said(server, &check).await, "the certificate's issuer is not trusted");
+    assert_eq!(
+        said(server, &check).await,
+        "the certificate is self-signed; set `ca` to a copy of it, or set `verify: false`"
+    );
     let pretends = Authority::new();
     assert_eq!(
         said(pretends.server(&[NAME]), &check).await,
-        "the certificate was not signed by the issuer that is trusted"
+        "the certificate was not signed by the trusted CA of that name; check that `ca` is up to date"
     );
 }
 
@@ -75,8 +80,8 @@ async fn a_certificate_of_a_stranger_is_not_trusted() {
 async fn by_the_system_s_certificates_no_stranger_is_trusted() {
     let said = said(Authority::new().server(&[NAME]), &check(Some(NAME), None, true)).await;
     // A minimal system has no certificates.
-    let none = said.starts_with("this system has no certificates to verify by");
-    assert!(none || said == "the certificate's issuer is not trusted", "{said}");
+    let none = said.starts_with("this system has no CA certificates");
+    assert!(none || said == UNTRUSTED, "{said}");
 }
 
 #[tokio::test]
@@ -85,11 +90,11 @@ async fn a_self_signed_certificate_is_trusted_where_it_is_the_ca_file() {
     assert_eq!(said(server, &check(Some(NAME), Some(&file), true)).await, "");
 }
 
+/// `openssl req -x509` makes such certificates.
 #[tokio::test]
-async fn a_self_signed_certificate_of_a_ca_is_refused_with_what_to_do() {
+async fn self_signed_certificate_with_the_ca_flag_is_trusted_as_the_ca_file() {
     let (server, file) = self_signed_server(&[NAME], true);
-    let said = said(server, &check(Some(NAME), Some(&file), true)).await;
-    assert!(said.contains("CA:FALSE"), "{said}");
+    assert_eq!(said(server, &check(Some(NAME), Some(&file), true)).await, "");
 }
 
 #[tokio::test]
@@ -106,7 +111,7 @@ async fn a_ca_file_that_is_none_is_told() {
     let authority = Authority::new();
     let said_so = said(authority.server(&[NAME]), &check(Some(NAME), Some(&empty), true)).await;
     assert!(said_so.starts_with("cannot read the certificates in /"), "{said_so}");
-    assert!(said_so.ends_with(": there is none"), "{said_so}");
+    assert!(said_so.ends_with(": the file contains no PEM certificate"), "{said_so}");
     std::fs::remove_file(&empty.0).unwrap();
     let said_so = said(authority.server(&[NAME]), &check(Some(NAME), Some(&empty), true)).await;
     assert!(said_so.ends_with(": No such file or directory"), "{said_so}");

@@ -27,7 +27,7 @@ async fn an_answer_must_begin_as_wanted() {
     assert_eq!(said("0102", Some("0102")).await, "");
     assert_eq!(said("0102", Some("x1 xx 07")).await, "");
     assert_eq!(said("0102", Some("")).await, "");
-    assert_eq!(said("0102", Some("01ff")).await, "answered 0102 instead of 01ff");
+    assert_eq!(said("0102", Some("01ff")).await, "replied 0102 instead of 01ff");
 }
 
 /// No answer comes from many a server that understands nothing: only a closed port tells that there is none.
@@ -36,6 +36,6 @@ async fn without_a_wanted_answer_only_a_refusal_is_a_failure() {
     let silent = UdpSocket::bind((HERE, 0)).await.unwrap();
     let port = silent.local_addr().unwrap().port();
     assert_eq!(failure(&kind("", None), &target(port, SHORT)).await, "");
-    assert_eq!(failure(&kind("", Some("")), &target(port, SHORT)).await, "no answer within 300 ms");
+    assert_eq!(failure(&kind("", Some("")), &target(port, SHORT)).await, "no response within 300 ms");
     assert_eq!(failure(&kind("", None), &target(closed_port().await, LONG)).await, "connection refused");
 }

@@ -15,8 +15,8 @@ const SILENT_PORT: u16 = 9000;
 const SILENT: u16 = 60;
 /// Names of the commands, the commands, and a part of the reported errors.
 const COMMANDS: [(&str, &str, &str); 3] = [
-    ("forks", "i=0; while [ $i -lt 40 ]; do sleep 1000 & i=$((i+1)); done; wait", "did not end within"),
-    ("hangs", "trap '' TERM INT HUP; sleep 1000", "did not end within"),
+    ("forks", "i=0; while [ $i -lt 40 ]; do sleep 1000 & i=$((i+1)); done; wait", "did not finish within"),
+    ("hangs", "trap '' TERM INT HUP; sleep 1000", "did not finish within"),
     ("fills", "while :; do printf '%4096s' onemac; done", "wrote more than"),
 ];
 

@@ -28,7 +28,7 @@ struct Patient<'a> {
 /// Faults of the nameservers, one on each host in turn: a host that has just been unhealthy is held out for longer.
 const OF_DNS: [Illness; 4] = [
     Illness {
-        why: "answered SERVFAIL instead of NOERROR",
+        why: "returned SERVFAIL instead of NOERROR",
         begin: |patient| patient.host.expire_zone(),
         cure: |patient| {
             patient.host.kill_nameserver();
@@ -36,17 +36,17 @@ const OF_DNS: [Illness; 4] = [
         },
     },
     Illness {
-        why: "/udp: no answer within 400 ms",
+        why: "/udp: no response within 400 ms",
         begin: |patient| close_to_checks(patient.host),
         cure: |patient| open_to_checks(patient.host),
     },
     Illness {
-        why: "no answer within 400 ms",
+        why: "no response within 400 ms",
         begin: |patient| patient.host.signal_nameserver(Signal::SIGSTOP),
         cure: |patient| patient.host.signal_nameserver(Signal::SIGCONT),
     },
     Illness {
-        why: "answered stale instead of served",
+        why: "returned stale instead of served",
         begin: |patient| patient.host.set_nameserver_answer("stale"),
         cure: |patient| patient.host.set_nameserver_answer("served"),
     },
@@ -66,7 +66,7 @@ const OF_WEB: [Illness; 4] = [
     },
     Illness {
         // One answer in two seconds, and requests wait in a queue.
-        why: "no answer within 400 ms",
+        why: "no response within 400 ms",
         begin: |patient| {
             let late = "limit_req_zone $host zone=late:1m rate=30r/m;\nlimit_req zone=late burst=10000;\n";
             patient.web.reload(&patient.authority.identity(NAME)?, late)
@@ -74,7 +74,7 @@ const OF_WEB: [Illness; 4] = [
         cure: cure_web,
     },
     Illness {
-        why: "answered 403 Forbidden",
+        why: "returned 403 Forbidden",
         begin: |patient| patient.web.reload(&patient.authority.identity(NAME)?, "deny all;\n"),
         cure: cure_web,
     },

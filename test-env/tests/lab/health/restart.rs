@@ -65,7 +65,7 @@ fn a_reload_begins_changes_and_ends_checks() -> Result<()> {
         "  - name: mirror\n    ports: [9001]\n    check: { type: tcp, interval: 300ms, timeout: 300ms }\n";
     let changed = DNS.replace("record: TXT", "record: TXT, answer: served");
     reload(&lab, &format!("{changed}{added}"))?;
-    wait_left(&lab, lab.host(2), "dns", "answered fresh instead of served")?;
+    wait_left(&lab, lab.host(2), "dns", "returned fresh instead of served")?;
     wait_left(&lab, lab.host(2), "mirror", "connection refused")?;
 
     // Without its check the service counts as healthy; without the other service no host reports that.

@@ -1,0 +1,129 @@
+//! Sets up OpenSSL for one connection: what it trusts, which name it expects, and which certificate it presents.
+
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use onemac_definition::{ClientCertificate, TlsOptions};
+use openssl::error::ErrorStack;
+use openssl::ssl::{Ssl, SslContext, SslMethod, SslMode, SslOptions, SslVerifyMode, SslVersion};
+use openssl::x509::X509;
+use openssl::x509::store::{X509Store, X509StoreBuilder};
+use openssl::x509::verify::{X509CheckFlags, X509VerifyFlags};
+
+use super::errors::{library, reason};
+use super::files;
+
+/// How long a context is reused. Parsing the system's CA certificates is slow, and they only change with system updates.
+const CONTEXT_LIFETIME: Duration = Duration::from_secs(3600);
+
+/// `SSL_OP_LEGACY_SERVER_CONNECT`, which the bindings do not name: accept servers without secure renegotiation (RFC 5746).
+const LEGACY_SERVER_CONNECT: SslOptions = SslOptions::from_bits_retain(0x4);
+
+type Cache = Mutex<Option<(Instant, SslContext)>>;
+
+/// Creates the state of one connection to the server `name`, which is a domain name or an IP address.
+pub(super) fn new(options: &TlsOptions, name: &str, base: &Path, alpn: Option<&[u8]>) -> Result<Ssl, String> {
+    static WITH_SYSTEM_ROOTS: Cache = Mutex::new(None);
+    static WITHOUT_ROOTS: Cache = Mutex::new(None);
+    let context = match options.verify && options.ca.is_none() {
+        true => cached(&WITH_SYSTEM_ROOTS, files::system_roots)?,
+        false => cached(&WITHOUT_ROOTS, || Ok(Vec::new()))?,
+    };
+    let roots = options.ca.as_ref().map(|file| files::certificates(&base.join(file))).transpose()?;
+    let mut ssl = configure(&context, options.verify, roots, name, alpn).map_err(|error| library(&error))?;
+    if let Some(client) = &options.client {
+        present(&mut ssl, client, base)?;
+    }
+    Ok(ssl)
+}
+
+fn cached(cache: &Cache, roots: fn() -> Result<Vec<X509>, String>) -> Result<SslContext, String> {
+    let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some((created, context)) = &*cache
+        && created.elapsed() < CONTEXT_LIFETIME
+    {
+        return Ok(context.clone());
+    }
+    let context = context(roots()?).map_err(|error| library(&error))?;
+    *cache = Some((Instant::now(), context.clone()));
+    Ok(context)
+}
+
+fn context(roots: Vec<X509>) -> Result<SslContext, ErrorStack> {
+    let mut context = SslContext::builder(SslMethod::tls_client())?;
+    // Many web servers close the connection without close_notify, and browsers accept that.
+    context.set_options(SslOptions::ALL | SslOptions::IGNORE_UNEXPECTED_EOF | LEGACY_SERVER_CONNECT);
+    // An async writer may retry with a different buffer.
+    context
+        .set_mode(SslMode::AUTO_RETRY | SslMode::ACCEPT_MOVING_WRITE_BUFFER | SslMode::ENABLE_PARTIAL_WRITE);
+    context.set_verify_cert_store(store(roots)?)?;
+    Ok(context.build())
+}
+
+fn store(roots: Vec<X509>) -> Result<X509Store, ErrorStack> {
+    let mut store = X509StoreBuilder::new()?;
+    for root in roots {
+        store.add_cert(root)?;
+    }
+    Ok(store.build())
+}
+
+fn configure(
+    context: &SslContext,
+    verify: bool,
+    roots: Option<Vec<X509>>,
+    name: &str,
+    alpn: Option<&[u8]>,
+) -> Result<Ssl, ErrorStack> {
+    let mut ssl = Ssl::new(context)?;
+    let address = name.parse::<IpAddr>().ok();
+    // SNI carries domain names only (RFC 6066, section 3).
+    if address.is_none() {
+        ssl.set_hostname(name)?;
+    }
+    if let Some(alpn) = alpn {
+        ssl.set_alpn_protos(alpn)?;
+    }
+    if !verify {
+        // The server is not authenticated, so refusing weak algorithms would protect nothing.
+        ssl.set_verify(SslVerifyMode::NONE);
+        ssl.set_security_level(0);
+        ssl.set_min_proto_version(Some(SslVersion::TLS1))?;
+        ssl.set_cipher_list("ALL:!aNULL:!eNULL")?;
+        return Ok(ssl);
+    }
+    ssl.set_verify(SslVerifyMode::PEER);
+    ssl.set_min_proto_version(Some(SslVersion::TLS1_2))?;
+    if let Some(roots) = roots {
+        ssl.set_verify_cert_store(store(roots)?)?;
+    }
+    let verification = ssl.param_mut();
+    // Every trusted certificate is a trust anchor, even an intermediate one.
+    verification.set_flags(X509VerifyFlags::PARTIAL_CHAIN)?;
+    verification.set_hostflags(X509CheckFlags::NO_PARTIAL_WILDCARDS);
+    match address {
+        Some(address) => verification.set_ip(address)?,
+        None => verification.set_host(name)?,
+    }
+    Ok(ssl)
+}
+
+fn present(ssl: &mut Ssl, client: &ClientCertificate, base: &Path) -> Result<(), String> {
+    let cert_file = base.join(&client.cert);
+    let key_file = client.key.as_ref().map_or_else(|| cert_file.clone(), |key| base.join(key));
+    let mut chain = files::certificates(&cert_file)?.into_iter();
+    let key = files::private_key(&key_file)?;
+    let unusable =
+        |error| format!("cannot use the client certificate in {}: {}", cert_file.display(), reason(&error));
+    if let Some(leaf) = chain.next() {
+        if !leaf.public_key().map_err(unusable)?.public_eq(&key) {
+            let (key_file, cert_file) = (key_file.display(), cert_file.display());
+            return Err(format!("the key in {key_file} does not match the first certificate in {cert_file}"));
+        }
+        ssl.set_certificate(&leaf).map_err(unusable)?;
+    }
+    ssl.set_private_key(&key).map_err(unusable)?;
+    chain.try_for_each(|issuer| ssl.add_chain_cert(issuer)).map_err(unusable)
+}
