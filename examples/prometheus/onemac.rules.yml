@@ -1,82 +1,120 @@
-# Alert rules for Prometheus: put this file among its `rule_files`. docs/metrics.md says what each metric means.
-# Every host tells what it sees; `instance` is the host that was asked, `cluster` the name in the definition.
+# Prometheus alerting rules for onemac. Add this file to `rule_files`, and name the scrape job `onemac`.
+# docs/reference/metrics.md describes the metrics.
+#
+# Every agent reports its own view of the cluster: `instance` is the scraped host, and `host` is the host that a value is about.
+# Hosts are scraped at different moments, so sums across hosts are wrong for up to one scrape interval after every drain or
+# failover. The alerts on such sums wait 90 s, which suits scrape intervals of up to one minute.
 groups:
   - name: onemac
     rules:
+      # Slices with an owner, as the agents know it from gossip. This includes hosts that serve but cannot be scraped.
+      - record: cluster_service:onemac_host_slices:max
+        expr: |
+          max by (cluster, service) (
+            sum by (cluster, service, instance) (onemac_host_slices and on (cluster, instance, host) onemac_host_alive == 1)
+          )
+
+      # Targets that are down, with the cluster that they last reported. `up` itself has no `cluster` label.
+      - record: instance:onemac_agent_down:info
+        expr: group by (cluster, job, instance) (last_over_time(onemac_hosts[1d]) and on (job, instance) up == 0)
+
+      # The second half covers agents that have not been up during the last day, whose cluster is unknown.
+      - alert: OnemacClusterDown
+        expr: |
+          group by (cluster) (instance:onemac_agent_down:info unless on (cluster) onemac_hosts)
+          or
+          group by (job) (max by (job) (up{job="onemac"}) == 0 unless on (job) instance:onemac_agent_down:info)
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Every agent of {{ or $labels.cluster $labels.job }} is down or unreachable"
+          description: "Unless only monitoring is cut off, no host is serving the VIPs. Run `systemctl status onemac` on the hosts."
+
       - alert: OnemacSilent
         expr: up{job="onemac"} == 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "The agent on {{ $labels.instance }} does not answer"
-          description: "The other hosts own its slices. See that machine and `systemctl status onemac`."
+          summary: "The agent on {{ $labels.instance }} cannot be scraped"
+          description: "Check the host and `systemctl status onemac`. Run `onemac status` on another host to see whether it has taken over."
 
+      # A service with `mode: off` has no onemac_service_slices.
       - alert: OnemacNobodyServes
-        expr: sum by (cluster, service) (onemac_slices{state="accepted"}) == 0
-        for: 15s
+        expr: |
+          sum by (cluster, service) (onemac_slices{state="accepted"}) == 0
+          and on (cluster, service) onemac_service_slices
+          unless on (cluster, service) cluster_service:onemac_host_slices:max > 0
+        for: 90s
         labels: { severity: critical }
         annotations:
-          summary: "No host of {{ $labels.cluster }} accepts clients of {{ $labels.service }}"
-          description: "See `onemac status` on any host: it says why, host by host."
+          summary: "No host in {{ $labels.cluster }} is serving {{ $labels.service }}"
+          description: "The service is down for all clients. `onemac status` on any host shows the reason for each host."
 
       - alert: OnemacSlicesWithoutOwner
-        expr: sum by (cluster, service) (onemac_slices{state="accepted"}) < max by (cluster, service) (onemac_service_slices)
-        for: 30s
+        expr: |
+          sum by (cluster, service) (onemac_slices{state="accepted"}) < max by (cluster, service) (onemac_service_slices)
+          unless cluster_service:onemac_host_slices:max >= max by (cluster, service) (onemac_service_slices)
+        for: 90s
         labels: { severity: critical }
         annotations:
-          summary: "Some clients of {{ $labels.service }} in {{ $labels.cluster }} are served by nobody"
-          description: "True also while a host is not scraped. See `onemac slices`."
+          summary: "Some clients of {{ $labels.service }} in {{ $labels.cluster }} are not being served"
+          description: "Some slices have no owner. `onemac status` shows why, and `onemac slices` lists them."
 
       - alert: OnemacTwoOwners
         expr: sum by (cluster, service) (onemac_slices{state="accepted"}) > max by (cluster, service) (onemac_service_slices)
-        for: 15s
+        for: 90s
         labels: { severity: critical }
         annotations:
-          summary: "Some clients of {{ $labels.service }} in {{ $labels.cluster }} are answered by two hosts"
-          description: "The network between the hosts is split, and each side serves. Repair that network first."
+          summary: "Split brain in {{ $labels.cluster }}: two hosts serve the same clients of {{ $labels.service }}"
+          description: "The hosts cannot reach each other, and both sides are serving. Repair the network between their gossip addresses."
 
       - alert: OnemacClientsLoseAnswers
         expr: max by (cluster, kind) (onemac_faults{urgent="true"}) > 0
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "Clients of {{ $labels.cluster }} get no answer, or a wrong one: {{ $labels.kind }}"
-          description: "`onemac status` on the hosts tells it first, with what to do."
+          summary: "A fault is affecting clients of {{ $labels.cluster }}: {{ $labels.kind }}"
+          description: "Clients get no response or a wrong one. `onemac status` on the hosts shows the fault and how to fix it."
 
       - alert: OnemacHostGone
         expr: max by (cluster, host) (onemac_host_alive) == 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.host }} is gone, by every other host's word"
+          summary: "All other hosts report that {{ $labels.host }} is down"
 
       - alert: OnemacDisagreement
         expr: onemac_view_disagreement_seconds > 10
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} does not agree with the others on who is there"
-          description: "Dead hosts' slices are taken over only when all agree. Compare `onemac status` on the hosts."
+          summary: "{{ $labels.instance }} disagrees with the other hosts about cluster membership"
+          description: "Failover is delayed until the hosts agree. Compare the output of `onemac status` on each host."
 
       - alert: OnemacLeaseLapsed
         expr: increase(onemac_lease_lapses_total[10m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} lost its lease, and its connections"
-          description: "The machine stood still, or gossip was cut. The log and `onemac events` say which."
+          summary: "The lease of {{ $labels.instance }} expired, and the host lost its connections"
+          description: "The host stalled or could not reach its peers. Check its log and `onemac events`."
 
       - alert: OnemacServiceIll
-        expr: min by (cluster, host, service) (onemac_host_service_healthy) == 0
+        expr: |
+          min by (cluster, host, service) (onemac_host_service_healthy) == 0
+          and on (cluster, service) onemac_service_slices
+          unless on (cluster, host) max by (cluster, host) (onemac_host_alive) == 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.service }} is ill on {{ $labels.host }}"
+          summary: "Service {{ $labels.service }} is unhealthy on {{ $labels.host }}"
+          description: "Its health check is failing. `onemac status` on that host shows the error."
 
       - alert: OnemacConntrackFull
         expr: onemac_conntrack_entries / onemac_conntrack_entries_limit > 0.9
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "The connection table of {{ $labels.instance }} is nearly full"
+          summary: "The conntrack table on {{ $labels.instance }} is more than 90% full"
+          description: "New connections are dropped once it is full. Raise net.netfilter.nf_conntrack_max."
 
       - alert: OnemacWarnings
         expr: onemac_warnings > 0
@@ -84,4 +122,4 @@ groups:
         labels: { severity: info }
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} warnings"
-          description: "`onemac status` tells them, each with what to do."
+          description: "`onemac status` lists them and says how to fix each one."

@@ -2,7 +2,7 @@
 rule_files: [onemac.rules.yml]
 evaluation_interval: 15s
 tests:
-  - name: two hosts share a service, and one of them dies
+  - name: two hosts share a service, and one of them fails
     interval: 15s
     input_series:
       - series: 'up{job="onemac", instance="ns1"}'
@@ -29,14 +29,14 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: ns2, job: onemac }
             exp_annotations:
-              summary: "The agent on ns2 does not answer"
-              description: "The other hosts own its slices. See that machine and `systemctl status onemac`."
+              summary: "The agent on ns2 cannot be scraped"
+              description: "Check the host and `systemctl status onemac`. Run `onemac status` on another host to see whether it has taken over."
       - eval_time: 3m
         alertname: OnemacHostGone
         exp_alerts:
           - exp_labels: { severity: warning, cluster: ns-ams, host: ns2 }
             exp_annotations:
-              summary: "ns2 is gone, by every other host's word"
+              summary: "All other hosts report that ns2 is down"
       - eval_time: 3m
         alertname: OnemacSlicesWithoutOwner
       - eval_time: 3m
@@ -44,7 +44,7 @@ tests:
       - eval_time: 3m
         alertname: OnemacLeaseLapsed
 
-  - name: one of two clusters is split, and the other one is well
+  - name: one of two clusters has a split brain, and the other is healthy
     interval: 15s
     input_series:
       - series: 'onemac_slices{cluster="ns-ams", instance="ns1", service="dns", state="accepted"}'
@@ -65,10 +65,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, cluster: ns-ams, service: dns }
             exp_annotations:
-              summary: "Some clients of dns in ns-ams are answered by two hosts"
-              description: "The network between the hosts is split, and each side serves. Repair that network first."
+              summary: "Split brain in ns-ams: two hosts serve the same clients of dns"
+              description: "The hosts cannot reach each other, and both sides are serving. Repair the network between their gossip addresses."
 
-  - name: nobody serves, and a lease was lost
+  - name: no host is serving after a lease expired
     interval: 15s
     input_series:
       - series: 'onemac_slices{cluster="ns-ams", instance="ns1", service="dns", state="accepted"}'
@@ -83,17 +83,17 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, cluster: ns-ams, service: dns }
             exp_annotations:
-              summary: "No host of ns-ams accepts clients of dns"
-              description: "See `onemac status` on any host: it says why, host by host."
+              summary: "No host in ns-ams is serving dns"
+              description: "The service is down for all clients. `onemac status` on any host shows the reason for each host."
       - eval_time: 2m
         alertname: OnemacLeaseLapsed
         exp_alerts:
           - exp_labels: { severity: warning, cluster: ns-ams, instance: ns1 }
             exp_annotations:
-              summary: "ns1 lost its lease, and its connections"
-              description: "The machine stood still, or gossip was cut. The log and `onemac events` say which."
+              summary: "The lease of ns1 expired, and the host lost its connections"
+              description: "The host stalled or could not reach its peers. Check its log and `onemac events`."
 
-  - name: another machine has the shared address
+  - name: another machine uses the VIP
     interval: 15s
     input_series:
       - series: 'onemac_faults{cluster="ns-ams", instance="ns1", kind="shared address taken", urgent="true"}'
@@ -110,17 +110,17 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, cluster: ns-ams, kind: shared address taken }
             exp_annotations:
-              summary: "Clients of ns-ams get no answer, or a wrong one: shared address taken"
-              description: "`onemac status` on the hosts tells it first, with what to do."
+              summary: "A fault is affecting clients of ns-ams: shared address taken"
+              description: "Clients get no response or a wrong one. `onemac status` on the hosts shows the fault and how to fix it."
       - eval_time: 11m
         alertname: OnemacWarnings
         exp_alerts:
           - exp_labels: { severity: info, cluster: ns-ams, instance: ns1 }
             exp_annotations:
               summary: "ns1 has 2 warnings"
-              description: "`onemac status` tells them, each with what to do."
+              description: "`onemac status` lists them and says how to fix each one."
 
-  - name: hosts do not agree, a server is ill, conntrack is nearly full
+  - name: hosts disagree, a service is unhealthy, and conntrack is nearly full
     interval: 15s
     input_series:
       - series: 'onemac_view_disagreement_seconds{cluster="ns-ams", instance="ns1"}'
@@ -141,24 +141,169 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: ns-ams, instance: ns1 }
             exp_annotations:
-              summary: "ns1 does not agree with the others on who is there"
-              description: "Dead hosts' slices are taken over only when all agree. Compare `onemac status` on the hosts."
+              summary: "ns1 disagrees with the other hosts about cluster membership"
+              description: "Failover is delayed until the hosts agree. Compare the output of `onemac status` on each host."
       - eval_time: 2m
         alertname: OnemacSlicesWithoutOwner
         exp_alerts:
           - exp_labels: { severity: critical, cluster: ns-ams, service: dns }
             exp_annotations:
-              summary: "Some clients of dns in ns-ams are served by nobody"
-              description: "True also while a host is not scraped. See `onemac slices`."
+              summary: "Some clients of dns in ns-ams are not being served"
+              description: "Some slices have no owner. `onemac status` shows why, and `onemac slices` lists them."
       - eval_time: 2m
         alertname: OnemacServiceIll
         exp_alerts:
           - exp_labels: { severity: warning, cluster: ns-ams, host: ns2, service: dns }
             exp_annotations:
-              summary: "dns is ill on ns2"
+              summary: "Service dns is unhealthy on ns2"
+              description: "Its health check is failing. `onemac status` on that host shows the error."
       - eval_time: 2m
         alertname: OnemacConntrackFull
         exp_alerts:
           - exp_labels: { severity: critical, cluster: ns-ams, instance: ns1 }
             exp_annotations:
-              summary: "The connection table of ns1 is nearly full"
+              summary: "The conntrack table on ns1 is more than 90% full"
+              description: "New connections are dropped once it is full. Raise net.netfilter.nf_conntrack_max."
+
+  - name: total outage of the only cluster
+    interval: 1m
+    input_series:
+      - series: 'up{job="onemac", instance="ns1"}'
+        values: "1 1 0x180"
+      - series: 'up{job="onemac", instance="ns2"}'
+        values: "1 1 0x180"
+      - series: 'onemac_hosts{job="onemac", cluster="ns-ams", instance="ns1"}'
+        values: "2 2 stale"
+      - series: 'onemac_hosts{job="onemac", cluster="ns-ams", instance="ns2"}'
+        values: "2 2 stale"
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: OnemacClusterDown
+      - eval_time: 3h
+        alertname: OnemacClusterDown
+        exp_alerts:
+          - exp_labels: { severity: critical, cluster: ns-ams }
+            exp_annotations:
+              summary: "Every agent of ns-ams is down or unreachable"
+              description: "Unless only monitoring is cut off, no host is serving the VIPs. Run `systemctl status onemac` on the hosts."
+
+  - name: total outage of one cluster, while another only loses a host
+    interval: 1m
+    input_series:
+      - series: 'up{job="onemac", instance="ns1"}'
+        values: "1 1 0x180"
+      - series: 'onemac_hosts{job="onemac", cluster="ns-ams", instance="ns1"}'
+        values: "1 1 stale"
+      - series: 'up{job="onemac", instance="ns5"}'
+        values: "1 1 0x180"
+      - series: 'onemac_hosts{job="onemac", cluster="ns-fra", instance="ns5"}'
+        values: "2 2 stale"
+      - series: 'up{job="onemac", instance="ns6"}'
+        values: "1x182"
+      - series: 'onemac_hosts{job="onemac", cluster="ns-fra", instance="ns6"}'
+        values: "2x182"
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: OnemacClusterDown
+      - eval_time: 3h
+        alertname: OnemacClusterDown
+        exp_alerts:
+          - exp_labels: { severity: critical, cluster: ns-ams }
+            exp_annotations:
+              summary: "Every agent of ns-ams is down or unreachable"
+              description: "Unless only monitoring is cut off, no host is serving the VIPs. Run `systemctl status onemac` on the hosts."
+
+  - name: total outage that began before Prometheus started
+    interval: 1m
+    input_series:
+      - series: 'up{job="onemac", instance="ns1"}'
+        values: "_ _ 0x180"
+      - series: 'up{job="onemac", instance="ns2"}'
+        values: "_ _ 0x180"
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: OnemacClusterDown
+      - eval_time: 3h
+        alertname: OnemacClusterDown
+        exp_alerts:
+          - exp_labels: { severity: critical, job: onemac }
+            exp_annotations:
+              summary: "Every agent of onemac is down or unreachable"
+              description: "Unless only monitoring is cut off, no host is serving the VIPs. Run `systemctl status onemac` on the hosts."
+
+  - name: a cluster is retired and its targets are removed
+    interval: 1m
+    input_series:
+      - series: 'up{job="onemac", instance="ns1"}'
+        values: "1 1 stale"
+      - series: 'onemac_hosts{job="onemac", cluster="ns-ams", instance="ns1"}'
+        values: "1 1 stale"
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing"}[10m])
+        eval_time: 10m
+        exp_samples: []
+
+  - name: a disabled service whose server is stopped
+    interval: 1m
+    input_series:
+      - series: 'up{job="onemac", instance="ns1"}'
+        values: "1x10"
+      - series: 'onemac_slices{job="onemac", cluster="ns-ams", instance="ns1", service="dns", state="accepted"}'
+        values: "1024 1024 0x8"
+      - series: 'onemac_service_slices{job="onemac", cluster="ns-ams", instance="ns1", service="dns"}'
+        values: "1024 1024 stale"
+      - series: 'onemac_host_service_healthy{job="onemac", cluster="ns-ams", instance="ns1", host="ns1", service="dns"}'
+        values: "1 1 0x8"
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing"}[10m])
+        eval_time: 10m
+        exp_samples: []
+
+  # ns2 is drained, rebooted and resumed. It is scraped 15 s before ns1, so its samples show each move 45 s later.
+  - name: planned maintenance with a one-minute scrape interval
+    interval: 15s
+    input_series:
+      - series: 'up{job="onemac", instance="ns1"}'
+        values: "_ 1 _ _ _ 1 _ _ _ 1 _ _ _ 1 _ _ _ 1 _ _ _ 1 _ _ _ 1 _ _ _ 1 _ _ _ 1 _ _ _ 1"
+      - series: 'onemac_hosts{job="onemac", cluster="ns-ams", instance="ns1"}'
+        values: "_ 2 _ _ _ 2 _ _ _ 2 _ _ _ 2 _ _ _ 2 _ _ _ 2 _ _ _ 2 _ _ _ 2 _ _ _ 2 _ _ _ 2"
+      - series: 'onemac_service_slices{job="onemac", cluster="ns-ams", instance="ns1", service="dns"}'
+        values: "_ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024"
+      - series: 'onemac_service_slices{job="onemac", cluster="ns-ams", instance="ns1", service="vpn"}'
+        values: "_ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024"
+      - series: 'onemac_slices{job="onemac", cluster="ns-ams", instance="ns1", service="dns", state="accepted"}'
+        values: "_ 512 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 512 _ _ _ 512 _ _ _ 512"
+      - series: 'onemac_slices{job="onemac", cluster="ns-ams", instance="ns1", service="vpn", state="accepted"}'
+        values: "_ 0 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 1024 _ _ _ 0 _ _ _ 0 _ _ _ 0"
+      - series: 'up{job="onemac", instance="ns2"}'
+        values: "1 _ _ _ 1 _ _ _ 1 _ _ _ 0 _ _ _ 0 _ _ _ 0 _ _ _ 1 _ _ _ 1 _ _ _ 1 _ _ _ 1"
+      - series: 'onemac_hosts{job="onemac", cluster="ns-ams", instance="ns2"}'
+        values: "2 _ _ _ 2 _ _ _ 2 _ _ _ stale _ _ _ _ _ _ _ _ _ _ _ 2 _ _ _ 2 _ _ _ 2 _ _ _ 2"
+      - series: 'onemac_slices{job="onemac", cluster="ns-ams", instance="ns2", service="dns", state="accepted"}'
+        values: "512 _ _ _ 512 _ _ _ 0 _ _ _ stale _ _ _ _ _ _ _ _ _ _ _ 0 _ _ _ 0 _ _ _ 512 _ _ _ 512"
+      - series: 'onemac_slices{job="onemac", cluster="ns-ams", instance="ns2", service="vpn", state="accepted"}'
+        values: "1024 _ _ _ 1024 _ _ _ 0 _ _ _ stale _ _ _ _ _ _ _ _ _ _ _ 0 _ _ _ 0 _ _ _ 1024 _ _ _ 1024"
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing", severity="critical"}[10m])
+        eval_time: 10m
+        exp_samples: []
+
+  - name: a host serves but cannot be scraped
+    interval: 1m
+    input_series:
+      - series: 'up{job="onemac", instance="ns1"}'
+        values: "1x10"
+      - series: 'up{job="onemac", instance="ns2"}'
+        values: "0x10"
+      - series: 'onemac_slices{job="onemac", cluster="ns-ams", instance="ns1", service="dns", state="accepted"}'
+        values: "0x10"
+      - series: 'onemac_service_slices{job="onemac", cluster="ns-ams", instance="ns1", service="dns"}'
+        values: "1024x10"
+      - series: 'onemac_host_alive{job="onemac", cluster="ns-ams", instance="ns1", host="ns2"}'
+        values: "1x10"
+      - series: 'onemac_host_slices{job="onemac", cluster="ns-ams", instance="ns1", host="ns2", service="dns"}'
+        values: "1024x10"
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing", severity="critical"}[10m])
+        eval_time: 10m
+        exp_samples: []

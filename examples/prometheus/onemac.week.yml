@@ -1,8 +1,8 @@
-# promtool test rules onemac.week.yml: the alerts stay quiet in a week of healthy samples.
+# Checks that no alert fires during a healthy week: promtool test rules onemac.week.yml
 rule_files: [onemac.rules.yml]
 evaluation_interval: 5m
 tests:
-  - name: a week without trouble
+  - name: a healthy week
     interval: 5m
     input_series:
       - series: 'up{job="onemac", instance="ns1"}'
