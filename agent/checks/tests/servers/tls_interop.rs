@@ -133,7 +133,6 @@ async fn unusual_servers_pass_with_and_without_verification() {
         (P256, SAN, "-groups P-521"),
         (P256, SAN, "-tls1_2 -cipher ECDHE-ECDSA-AES128-SHA256"),
         ("rsa:2048", SAN, "-tls1_2 -cipher AES128-SHA"),
-        ("rsa:2048", SAN, "-tls1_2 -cipher DHE-RSA-AES128-GCM-SHA256"),
     ] {
         pki.issue("server", "ca", key, extensions);
         let server = pki.serve(options);
