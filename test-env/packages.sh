@@ -72,6 +72,7 @@ need_packages() {
             case $package in
             bind9) systemctl --quiet disable named || true ;;
             bird2) systemctl --quiet disable bird || true ;;
+            podman) systemctl --quiet disable podman.socket podman podman-restart podman-auto-update.timer || true ;;
             pdns-server) systemctl --quiet disable pdns || true ;;
             knot | firewalld | ufw | nsd | unbound | nginx | postfix | rsyslog | prometheus | vsftpd | openvswitch-switch | \
                 keepalived)
@@ -190,6 +191,7 @@ TEST_PACKAGES=(
     nsd bind9 bind9-utils pdns-server pdns-backend-bind unbound nginx postfix rsyslog wireguard-tools wireguard-go
     ipvsadm keepalived bird2 prometheus
     openvswitch-switch openvswitch-common ethtool
+    podman crun containernetworking-plugins dnsmasq-base
     tmux chromium-headless-shell
     python3 python3-minimal vsftpd lftp tftpd-hpa tftp-hpa memcached openvpn coturn postgresql
 )

@@ -121,7 +121,8 @@ const BYSTANDER: &[(&str, &str)] = &[
     ("net.ipv4.conf.default.rp_filter", "0"),
     ("net.ipv4.icmp_ratelimit", "0"),
     ("net.ipv6.icmp.ratelimit", "0"),
-    ("net.ipv4.ping_group_range", "0 2147483647"),
+    // Only root sends pings, and no other group exists in an unprivileged user namespace.
+    ("net.ipv4.ping_group_range", "0 0"),
 ];
 
 const FORWARDING: &[(&str, &str)] = &[("net.ipv4.ip_forward", "1"), ("net.ipv6.conf.all.forwarding", "1")];

@@ -28,14 +28,22 @@ pub struct Signs {
     pub yields: usize,
 }
 
+// Log messages by which each problem is recognised: first in the current wording, then in that of release 0.2.0.
+const DEATH: [&str; 2] = [" is down: no heartbeat for ", " is gone: silent for "];
+const LAPSE: [&str; 2] = ["the lease expired because", "so the kernel stopped accepting"];
+const STALL: [&str; 2] = ["the agent was stalled for ", "this process did not run for "];
+const NO_TRAFFIC: [&str; 2] =
+    ["VIP traffic reaches other hosts but not this one", "clients do not reach this host, though"];
+const NO_REPLIES: [&str; 2] = ["too few cluster hosts respond", "that were asked answer this host any more"];
+
 impl Signs {
-    /// Counts the problem that this line of a log reports, if any.
+    /// Counts the problem that this log line reports, if any.
     pub fn note(&mut self, line: &str) {
-        self.deaths += usize::from(line.contains(" is gone: silent for "));
-        self.lapses += usize::from(line.contains("so the kernel stopped accepting"));
-        self.stalls += usize::from(line.contains("this process did not run for "));
-        let yields = ["clients do not reach this host, though", "that were asked answer this host any more"];
-        self.yields += usize::from(yields.iter().any(|words| line.contains(words)));
+        let count = |wordings: [&str; 2]| usize::from(wordings.iter().any(|words| line.contains(words)));
+        self.deaths += count(DEATH);
+        self.lapses += count(LAPSE);
+        self.stalls += count(STALL);
+        self.yields += count(NO_TRAFFIC) + count(NO_REPLIES);
     }
 }
 
@@ -173,4 +181,19 @@ pub fn percents(before: &[Usage], after: &[Usage], span: Duration) -> (Vec<f64>,
 #[must_use]
 pub fn mean(all: &[f64]) -> f64 {
     all.iter().sum::<f64>() / all.len() as f64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise the benchmarks would silently count nothing after a message is reworded.
+    #[test]
+    fn agent_still_logs_the_messages_that_are_counted() {
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../agent/src/conditions/event.rs");
+        let text = fs::read_to_string(source).unwrap();
+        for [current, _] in [DEATH, LAPSE, STALL, NO_TRAFFIC, NO_REPLIES] {
+            assert!(text.contains(current), "{source} no longer contains {current:?}");
+        }
+    }
 }

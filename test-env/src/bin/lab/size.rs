@@ -158,7 +158,7 @@ fn measure(size: Size) -> Result<Figures> {
 
     let results = clients.stop()?;
     let logs = lab.hosts().iter().map(|host| logged_since(host, 0)).collect::<Result<Vec<_>>>()?;
-    let accused = logs.iter().flatten().find(|line| line.contains("it accepts no connection"));
+    let accused = logs.iter().flatten().find(|line| line.contains("the server does not accept"));
     ensure!(accused.is_none(), "a healthy server was reported as unhealthy: {accused:?}");
     let silence = |(from, to)| {
         results.longest_silence(from, to).map(|silence| silence.length.as_millis()).context("no clients")
