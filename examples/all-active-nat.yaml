@@ -1,5 +1,5 @@
-# NAT by every host at once. The real servers are on a network of their own behind the hosts, and their default gateway is
-# 10.77.0.254: an address that all hosts share, so that each answer comes back to the host that has translated the question.
+# NAT with every host active. The real servers are on their own network behind the hosts. Their default gateway is 10.77.0.254,
+# an address that all hosts share, so each reply returns through the host that translated the request.
 
 cluster: nat
 secret_file: secret.key
@@ -13,7 +13,7 @@ services:
     ports: [80]
     backends:
       method: nat
-      gateway: { address: 10.77.0.254, interface: eth1 }    # nobody else has this address; each host has one of its own there
+      gateway: { address: 10.77.0.254, interface: eth1 }    # an unused address; each host also has its own on eth1
       servers:
         - { address: 10.77.0.151 }
         - { address: 10.77.0.152, port: 8080 }

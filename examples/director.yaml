@@ -1,4 +1,4 @@
-# The cluster's hosts forward to real servers. Every host is an active director, for its own slices of the clients.
+# The hosts act as load balancers (directors) and forward to real servers. Every director is active and handles a share of the clients.
 
 cluster: directors
 secret_file: secret.key
@@ -10,12 +10,12 @@ services:
   - name: mail
     ports: [25, 587]
     backends:
-      method: direct                # the servers hold the VIP on their loopback and answer clients themselves
+      method: direct                # the servers have the VIP on their loopback interface and reply directly
       scheduler: mh                 # the same client reaches the same server through any director
       servers:
         - { address: 192.0.2.21, weight: 2 }
         - { address: 192.0.2.22 }
-        - { address: local }        # each director is a server as well, of its own clients
+        - { address: local }        # each director also serves its own clients
       check: { type: tcp }
   - name: app
     ports: [443]
@@ -23,7 +23,7 @@ services:
       method: nat
       engine: nft
       persistence: 300s
-      snat: true                    # the servers answer the director, wherever their own gateway is
+      snat: true                    # replies return through the director, whatever the servers' gateway is
       servers:
         - { address: 198.51.100.31, port: 8443 }
         - { address: 198.51.100.32, port: 8443 }

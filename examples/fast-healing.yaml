@@ -1,7 +1,7 @@
-# Clients of a dead host are served again within about half a second.
+# Fast failover: the clients of a failed host are served again within about half a second.
 #
-# A short lease needs hosts that never stall for long: an agent that is not scheduled for 250 ms lets
-# its kernel fall silent. Prefer the default timing on busy or virtual machines.
+# A short lease needs hosts that never stall. If the agent is not scheduled for 250 ms, its lease expires and the host
+# stops serving. Keep the default timing on busy hosts and virtual machines.
 
 cluster: fast
 secret_file: secret.key

@@ -1,25 +1,25 @@
-# A cluster to begin with. Copy this file to /etc/onemac/cluster.yaml, change what is yours, and put the same file and
-# the same secret on every host:
+# A starting point. Copy this file to /etc/onemac/cluster.yaml and adapt it. Every host needs the same config file and the
+# same secret:
 #
-#   onemac keygen /etc/onemac/secret.key        once; then copy it, mode 0600
-#   onemac check /etc/onemac/cluster.yaml       every mistake at once
-#   onemac doctor /etc/onemac/cluster.yaml      what would go wrong on this machine
+#   onemac keygen /etc/onemac/secret.key        run once, then copy the file to the other hosts with mode 0600
+#   onemac check /etc/onemac/cluster.yaml       validate the config file
+#   onemac doctor /etc/onemac/cluster.yaml      look for problems on this host
 #   systemctl start onemac
 
-cluster: first                      # a name of your own: a-z, 0-9 and -
-secret_file: secret.key             # beside this file
-vips: [192.0.2.53, "2001:db8::53"]  # the shared addresses; no host has them configured by hand
+cluster: first                      # any name made of a-z, 0-9 and -
+secret_file: secret.key             # relative to this file
+vips: [192.0.2.53, "2001:db8::53"]  # the virtual IPs; do not assign them to any interface yourself
 
 hosts:
-  # The name is the machine's hostname (or say --host); gossip is an address of its own, not a shared one;
-  # interface is the device by which clients come in.
+  # `name` is the machine's hostname (or the value of --host). `gossip` is the host's own address, not a VIP.
+  # `interface` is the interface that receives client traffic.
   - { name: server1, gossip: "192.0.2.11:7946", interface: eth0 }
   - { name: server2, gossip: "192.0.2.12:7946", interface: eth0 }
-  # A host that takes twice as many clients.
+  # This host gets twice as many clients.
   - { name: server3, gossip: "192.0.2.13:7946", interface: eth0, weight: 2 }
 
-# Without `services` every port is shared. A service of its own can have a health check, so that a host whose server
-# is ill loses that port and keeps the others.
+# Without `services`, the hosts share every port and nothing is checked. If the health check of a service fails on a
+# host, that service's clients move to the other hosts, and the host keeps serving its other services.
 services:
   - name: dns
     ports: [53]
@@ -29,4 +29,4 @@ services:
     ports: [80, 443]
     check: { type: http, port: 80, path: / }
 
-# Every other key, with its default: docs/configuration.md
+# All keys and their defaults: docs/reference/configuration.md

@@ -1,5 +1,5 @@
-# Services of their own: each has slices of its own and a health check, so that a host whose web server is ill loses
-# ports 80 and 443 and keeps DNS. Other ports, and ping, go by the service `default`.
+# Several services, each with its own health check and its own distribution of clients. A host whose web server is unhealthy gives
+# up ports 80 and 443 but keeps serving DNS. Other ports and ping belong to the implicit service `default`.
 
 cluster: mixed-services
 secret_file: secret.key
@@ -19,7 +19,7 @@ services:
     check: { type: http, port: 80, path: /healthz, host: www.example.org, status: 200 }
   - name: upload
     ports: [8000-8010]
-    mode: single                            # one host at a time: the first of these that is well
+    mode: single                            # active-passive: the first healthy host in the list serves
     hosts: [n2, n1]
-    preempt: true                           # n2 takes over again when it is back
+    preempt: true                           # fail back to n2 when it recovers
     check: { type: tcp }

@@ -1,4 +1,4 @@
-# The smallest cluster: two hosts, one address, everything else at its default.
+# The smallest cluster: two hosts, one virtual IP, and default settings.
 
 cluster: pair
 secret_file: secret.key

@@ -1,9 +1,9 @@
-# Services by UDP: log servers (syslog) and authentication (RADIUS).
+# UDP services: logging (syslog) and authentication (RADIUS).
 #
-# `protocols` is needed, since a service is TCP alone without it. UDP is kept from conntrack. A sender is served by one
-# host, so its messages stay in order, and the requests of one RADIUS client meet one server. What one host has received,
-# the others have not: forward logs to one place behind the hosts, and keep RADIUS accounts in a common database.
-# A server that answers must answer from the address that was asked: bind it to the shared addresses.
+# `protocols` is required here, because a service defaults to TCP only. UDP traffic bypasses conntrack. Each sender is served by
+# one host, so its messages stay in order and all requests of a RADIUS client reach the same server. The hosts do not share what
+# they receive, so forward the logs to a central place and keep RADIUS accounts in a shared database.
+# A server must reply from the address that the request was sent to, so bind it to the VIPs explicitly.
 
 cluster: by-udp
 secret_file: secret.key

@@ -1,7 +1,7 @@
-# Web servers (nginx) and mail servers (Postfix) on the same hosts, for one address.
+# Web servers (nginx) and mail servers (Postfix) on the same hosts, behind one virtual IP.
 #
-# Each service has slices of its own: `onemac drain --service mail` empties one host's Postfix for an upgrade, and its
-# nginx goes on. TCP connections stay with their host when slices move. Both programs may listen on the wildcard address.
+# Each service is distributed separately: `onemac drain --service mail` moves one host's mail clients away for an upgrade, while
+# its nginx keeps serving. Open TCP connections stay on their host. Both servers can listen on the wildcard address.
 
 cluster: web-and-mail
 secret_file: secret.key

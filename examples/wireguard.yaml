@@ -1,9 +1,9 @@
-# A WireGuard gateway with a stand-in.
+# An active-passive WireGuard gateway.
 #
-# One host serves all clients, since the networks behind the tunnel need one way back: `mode: single`. Both hosts have the
-# same private key, the same peers, and the tunnel's address. When the host that serves is gone, the other one takes over,
-# and clients shake hands with it anew. A client that sends does so by itself, after about 15 s of silence.
-# The route from the inner network to the tunnel must follow too, for instance by a shared inner address.
+# `mode: single` makes one host serve all clients, because the networks behind the tunnel need a single return path. Both hosts
+# have the same private key, peers and tunnel address. When the active host fails, the standby takes over and clients perform a new
+# handshake. A client that is sending traffic does so automatically after about 15 s without a reply.
+# The route from the internal network to the tunnel must fail over too, for example through a second VIP on that network.
 
 cluster: vpn
 secret_file: secret.key
@@ -16,4 +16,4 @@ services:
     ports: [51820]
     protocols: [udp]
     mode: single
-    hosts: [vpn1, vpn2]               # vpn1, as long as it is there; it does not take over again (preempt)
+    hosts: [vpn1, vpn2]               # vpn1 is preferred; there is no failback without `preempt`

@@ -1,6 +1,6 @@
-# The director is a web server itself, beside two others.
+# The director is also a web server, alongside two other real servers.
 #
-# On the others: onemac realserver apply local-node.yaml --service web
+# On the other servers: onemac realserver apply local-node.yaml --service web
 
 cluster: local-node
 secret_file: secret.key
@@ -16,6 +16,6 @@ services:
       engine: ipvs
       scheduler: rr
       servers:
-        - { address: local }              # each director for its own clients
+        - { address: local }              # each director serves its own clients
         - { address: 192.168.1.2 }
         - { address: 192.168.1.3 }

@@ -1,6 +1,6 @@
-# A mail server by NAT whose own router is not the director. A client stays with its server for six minutes.
+# A mail server behind NAT whose default gateway is not the director. Clients stick to their server for six minutes.
 #
-# On the server, so that only its answers to clients go back by the director, which is 10.0.1.254 there:
+# On the server, route only the replies to clients through the director (10.0.1.254):
 #   ip route add default via 10.0.1.254 table 25
 #   ip rule add from 10.0.1.5 ipproto tcp sport 25 lookup 25
 

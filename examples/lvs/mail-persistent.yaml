@@ -1,4 +1,4 @@
-# A mail server by direct routing. A client stays with its server for six minutes.
+# A mail server with direct routing. Clients stick to their server for six minutes.
 #
 # On the server: onemac realserver apply mail-persistent.yaml --service mail
 
@@ -17,4 +17,4 @@ services:
       scheduler: lblc
       persistence: 360s
       servers:
-        - { address: 10.0.1.5 }           # another network on the same segment: the hosts have a route to it
+        - { address: 10.0.1.5 }           # another subnet on the same segment; the hosts need a route to it

@@ -1,4 +1,4 @@
-# One server on the directors' segment, by direct routing. It answers its clients itself, by whatever way it has.
+# Direct routing to one server on the directors' segment. The server replies to clients over its own routes.
 #
 # On the server: onemac realserver apply telnet-direct.yaml --service telnet
 

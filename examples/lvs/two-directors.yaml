@@ -1,5 +1,5 @@
-# Two directors before a private wire with web proxies, by NAT. In LVS each director has an address and three servers, and takes
-# the other's when it dies. Here both serve both addresses at once, with all servers, whose default route is 10.1.1.254.
+# Two NAT directors in front of web proxies on a private network. In classic LVS, each director has one VIP and three servers, and
+# takes over the other's when it fails. Here both serve both VIPs and use all servers, whose default gateway is 10.1.1.254.
 
 cluster: two-directors
 secret_file: secret.key

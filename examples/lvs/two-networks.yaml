@@ -1,4 +1,4 @@
-# Two web servers by tunnel, one of them in another network, behind a router.
+# Two web servers reached through tunnels, one of them on another network behind a router.
 #
 # On each server: onemac realserver apply two-networks.yaml --service web
 

@@ -1,5 +1,5 @@
-# Web and ftp servers by direct routing, behind several directors. A client has one server for http, https and ftp, and so has each
-# data connection of ftp, active or passive.
+# Web and FTP servers with direct routing, behind several directors. A client uses the same server for HTTP, HTTPS and FTP,
+# including active and passive FTP data connections.
 #
 # On each server: onemac realserver apply web-ftp-direct.yaml --service web-ftp
 # and in vsftpd.conf: pasv_min_port=30000, pasv_max_port=30099

@@ -1,6 +1,6 @@
-# Web and ftp servers behind one director that translates: their default route must lead back to it. One listens on another port.
+# Web and FTP servers behind one NAT director, which must be their default gateway. One server listens on a different port.
 #
-# For ftp's data connections, on the director: modprobe ip_vs_ftp
+# For FTP data connections, run on the director: modprobe ip_vs_ftp
 
 cluster: web-nat
 secret_file: secret.key

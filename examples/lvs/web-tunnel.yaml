@@ -1,7 +1,7 @@
-# Three web servers by tunnel, in turns. They may be anywhere; each answers its clients itself.
+# Round robin over three web servers reached through tunnels. They can be on any network, and reply directly to clients.
 #
 # On each server: onemac realserver apply web-tunnel.yaml --service web
-# The same by hand: ipvsadm -A -t 192.168.1.110:80 -s rr; ipvsadm -a -t 192.168.1.110:80 -r 192.168.1.2 -i; …
+# The ipvsadm equivalent: ipvsadm -A -t 192.168.1.110:80 -s rr; ipvsadm -a -t 192.168.1.110:80 -r 192.168.1.2 -i; …
 
 cluster: web-tunnel
 secret_file: secret.key

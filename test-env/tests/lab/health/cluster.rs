@@ -104,7 +104,7 @@ pub fn wait_left(lab: &Lab, who: &Host, service: &str, why: &str) -> Result<()> 
         for told in standings(lab, &who.name(), service)? {
             ensure!(told["eligible"] == true && told["healthy"] == false, "{told}");
             let said = told["why"].as_str().unwrap_or_default();
-            ensure!(said.starts_with("ill: ") && said.contains(why), "{told}");
+            ensure!(said.starts_with("unhealthy: ") && said.contains(why), "{told}");
         }
         Ok(true)
     })?;

@@ -30,7 +30,7 @@ fn a_flapping_nameserver_is_held_out_ever_longer_and_comes_back() -> Result<()> 
         let third = pauses.len() == 3;
         if third {
             let text = flapping.onemac(&["status"])?.stdout;
-            ensure!(text.contains("dns") && text.contains("it flaps, so it is held out for"), "{text}");
+            ensure!(text.contains("dns") && text.contains("is flapping; held down for another"), "{text}");
             let told = told(flapping, "dns")?;
             ensure!(told["held_out_s"].as_u64() > Some(0) && told["owned"] == 0, "{told}");
         }

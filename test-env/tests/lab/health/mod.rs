@@ -3,6 +3,7 @@
 mod certificates;
 mod cluster;
 mod disturbance;
+mod dashboard;
 mod flapping;
 mod illnesses;
 mod restart;
@@ -45,13 +46,13 @@ fn a_host_whose_nameserver_dies_loses_port_53_and_keeps_the_rest() -> Result<()>
     prober.udp()?.ensure_once("without h2's nameserver, by UDP")?;
     prober.tcp()?.ensure_once("without h2's nameserver, by TCP")?;
     let checked = here.onemac(&["status", "--check", "--service", "dns"])?;
-    ensure!(checked.code == 1 && checked.stdout.contains("ill"), "{checked:?}");
+    ensure!(checked.code == 1 && checked.stdout.contains("unhealthy"), "{checked:?}");
     for (host, service) in [(2, "echo"), (1, "dns")] {
         let checked = lab.host(host).onemac(&["status", "--check", "--service", service])?;
         ensure!(checked.code == 0 && checked.stdout.contains(service), "{checked:?}");
     }
     let text = lab.host(1).onemac(&["status"])?.stdout;
-    ensure!(text.contains("! dns is ill on h2: "), "{text}");
+    ensure!(text.contains("! service dns is unhealthy on h2: "), "{text}");
 
     here.start_nameserver()?;
     wait_owned(&lab, "dns", &[256; 4])?;

@@ -36,7 +36,7 @@ fn a_restart_moves_neither_what_is_ill_nor_what_is_well() -> Result<()> {
         ensure!(before["run"] != after["run"] && before["incarnation"] == after["incarnation"], "{after}");
         ensure!(owned(&lab, "dns")? == dns, "slices have moved");
         open_to_checks(host)?;
-        wait_left(&lab, lab.host(2), "dns", "ill: ")?;
+        wait_left(&lab, lab.host(2), "dns", "unhealthy: ")?;
     }
     let log = watch.stop()?;
     log.ensure_never_twice("through the restarts")?;

@@ -36,7 +36,7 @@ fn checks_that_do_their_worst_delay_no_renewal() -> Result<()> {
     lab.wait_until("one sentence about most of them", PATIENCE, || {
         let text = host.onemac(&["status"])?.stdout;
         ensure!(text.lines().count() < 24, "longer than a screen:\n{text}");
-        Ok(text.contains(" others are ill on h1, h2: "))
+        Ok(text.contains(" others are unhealthy on h1, h2: "))
     })?;
     let least = smallest_lease(&lab, host)?;
     println!("the lease had at least {least} ms left");
