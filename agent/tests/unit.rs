@@ -10,7 +10,7 @@ fn analyze(shipped: &str, arguments: &[&str]) -> String {
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/systemd/");
     let text = std::fs::read_to_string(format!("{directory}{shipped}")).unwrap();
     let installed = "/usr/sbin/onemac";
-    assert!(text.contains(installed));
+    assert!(text.contains(installed) || shipped == "onemac-boot-timeout.service");
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join(shipped);
     std::fs::write(&file, text.replace(installed, concat!('"', env!("CARGO_BIN_EXE_onemac"), '"'))).unwrap();
@@ -23,7 +23,7 @@ fn analyze(shipped: &str, arguments: &[&str]) -> String {
 #[test]
 #[ignore = "needs systemd-analyze"]
 fn systemd_takes_every_line_of_them() {
-    for shipped in ["onemac.service", "onemac@.service", "onemac-realserver@.service"] {
+    for shipped in ["onemac.service", "onemac@.service", "onemac-realserver@.service", "onemac-boot-timeout.service"] {
         // systemd also reports faults of the machine's other units.
         let said = analyze(shipped, &["verify", "--man=no"]);
         assert!(!said.contains("onemac"), "{shipped}: {said}");
@@ -49,4 +49,13 @@ fn the_template_differs_by_its_instance_alone() {
 #[ignore = "needs systemd-analyze"]
 fn its_exposure_is_small() {
     analyze("onemac.service", &["security", "--no-pager", "--offline=true", "--threshold=30"]);
+}
+
+/// `test-env/booted` runs such checks under the unit.
+#[test]
+fn exec_checks_can_see_and_signal_other_processes() {
+    let settings = include_str!("../../examples/systemd/onemac.service").lines().filter(|line| !line.starts_with('#'));
+    let value = |key: &str| settings.clone().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+    assert_eq!(["ProtectProc", "ProcSubset", "PrivatePIDs", "PrivateUsers"].map(value), [None; 4]);
+    assert!(value("CapabilityBoundingSet").is_some_and(|set| set.contains("CAP_KILL")));
 }
