@@ -23,7 +23,9 @@ fn analyze(shipped: &str, arguments: &[&str]) -> String {
 #[test]
 #[ignore = "needs systemd-analyze"]
 fn systemd_takes_every_line_of_them() {
-    for shipped in ["onemac.service", "onemac@.service", "onemac-realserver@.service", "onemac-boot-timeout.service"] {
+    for shipped in
+        ["onemac.service", "onemac@.service", "onemac-realserver@.service", "onemac-boot-timeout.service"]
+    {
         // systemd also reports faults of the machine's other units.
         let said = analyze(shipped, &["verify", "--man=no"]);
         assert!(!said.contains("onemac"), "{shipped}: {said}");
@@ -54,7 +56,8 @@ fn its_exposure_is_small() {
 /// `test-env/booted` runs such checks under the unit.
 #[test]
 fn exec_checks_can_see_and_signal_other_processes() {
-    let settings = include_str!("../../examples/systemd/onemac.service").lines().filter(|line| !line.starts_with('#'));
+    let settings =
+        include_str!("../../examples/systemd/onemac.service").lines().filter(|line| !line.starts_with('#'));
     let value = |key: &str| settings.clone().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
     assert_eq!(["ProtectProc", "ProcSubset", "PrivatePIDs", "PrivateUsers"].map(value), [None; 4]);
     assert!(value("CapabilityBoundingSet").is_some_and(|set| set.contains("CAP_KILL")));

@@ -2,8 +2,8 @@
 
 mod certificates;
 mod cluster;
-mod disturbance;
 mod dashboard;
+mod disturbance;
 mod flapping;
 mod illnesses;
 mod restart;
