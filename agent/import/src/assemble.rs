@@ -31,9 +31,11 @@ pub(crate) struct Source {
     /// The program that the file belongs to.
     pub(crate) program: &'static str,
     pub(crate) services: Vec<Virtual>,
-    /// Shared addresses, with or without a virtual service.
+    /// VIPs, with or without a virtual service.
     pub(crate) vips: Vec<(usize, IpAddr)>,
-    /// Shared addresses that this cluster cannot have; a note says why.
+    /// Prefix lengths of the VIPs that come with a route to their subnet.
+    pub(crate) prefixes: HashMap<IpAddr, u8>,
+    /// VIPs that this cluster cannot have; a note says why.
     pub(crate) elsewhere: HashSet<IpAddr>,
     /// Addresses through which real servers answer directors that translate: line, address, device.
     pub(crate) gateways: Vec<(usize, IpAddr, String)>,
@@ -49,14 +51,26 @@ pub(crate) struct Source {
     /// Settings that are not in the file, for the operator to fill in.
     pub(crate) asked: Vec<Note>,
     pub(crate) lost: Vec<Note>,
+    pub(crate) unknown: Vec<Note>,
 }
 
-/// A machine that forwards.
-#[derive(Clone, Debug, PartialEq, Eq)]
+impl Source {
+    /// Adds a value to fill in, unless the same note exists for another line.
+    pub(crate) fn ask_once(&mut self, note: Note) {
+        if !self.asked.iter().any(|asked| asked.what == note.what) {
+            self.asked.push(note);
+        }
+    }
+}
+
+/// A host of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Director {
     pub(crate) name: Option<String>,
     /// `None`: the file does not say the address.
     pub(crate) address: Option<IpAddr>,
+    /// The interface on which its clients arrive, if its own file was read.
+    pub(crate) interface: Option<String>,
 }
 
 /// Addresses that only one machine has at a time.
@@ -67,10 +81,8 @@ pub(crate) struct Holding {
     /// Line of the group of holdings that move together.
     pub(crate) group: Option<usize>,
     pub(crate) addresses: Vec<IpAddr>,
-    /// Priority of the owner of the file.
-    pub(crate) priority: u8,
-    /// Whether the owner of the file is preferred.
-    pub(crate) is_first: bool,
+    /// Indices of the hosts, most preferred first.
+    pub(crate) order: Vec<usize>,
     /// Whether a preferred machine takes the addresses back when it returns, and how long it waits before.
     pub(crate) preempt: bool,
     pub(crate) delay: Option<Duration>,
@@ -78,7 +90,20 @@ pub(crate) struct Holding {
     pub(crate) check: Option<Check>,
     /// Whether the addresses have a host while that check fails everywhere.
     pub(crate) all_failed: AllFailed,
+    /// What had to be guessed about these rules. It only matters if a service uses them.
+    pub(crate) unknown: Vec<Note>,
 }
+
+impl Holding {
+    /// Whether the service is on one of these addresses. `vips` are all of the cluster's.
+    fn covers(&self, service: &Service, vips: &[IpAddr]) -> bool {
+        let own = if service.vips.is_empty() { vips } else { &service.vips };
+        own.iter().any(|vip| self.addresses.contains(vip))
+    }
+}
+
+const ALL_DIRECTORS: &str = "`services`: every host is an active director. Ports of the VIP that have no virtual server are spread \
+                             over the hosts too; to keep them on one host, add the service `{ name: default, mode: single }`";
 
 /// A service, and its line in the source.
 type Built = (usize, Service);
@@ -88,6 +113,7 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
         program,
         services,
         vips,
+        prefixes,
         elsewhere,
         gateways,
         directors,
@@ -97,6 +123,7 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
         mut general,
         asked,
         mut lost,
+        mut unknown,
     } = source;
     let mut placeholders = asked;
     let names_vips = !vips.is_empty();
@@ -106,9 +133,10 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
     ask_for_unnamed(&services, named, &mut placeholders);
     let stand_ins = vip_for_marks(&services, names_vips, &mut vips, &mut placeholders);
     if vips.is_empty() {
-        lost.push(Note::general("there is no address in this file that hosts could share"));
+        lost.push(Note::general("the file contains no address that can be used as a VIP"));
         return Err(Faults(lost));
     }
+    owned_vips(&directors, &vips, &mut lost);
     let hosts = text::hosts(&directors, interface.as_deref(), &vips, &services, &mut placeholders);
     let own: Vec<IpAddr> = directors.iter().filter_map(|director| director.address).collect();
     let own = if own.len() == directors.len() { own } else { Vec::new() };
@@ -121,7 +149,7 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
     let mut drafts = merge::merge(drafts);
     if let Some(first) = drafts.get(MAX_SERVICES) {
         let what = format_args!(
-            "the virtual services from this one on, {} services: a cluster has at most {MAX_SERVICES}; make another cluster of them",
+            "{} services, starting with this one, exceed the limit of {MAX_SERVICES} per cluster. Move them to a second cluster",
             drafts.len() - MAX_SERVICES
         );
         lost.push(Note::new(first.line, what));
@@ -136,16 +164,45 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
     }
     let served: HashSet<IpAddr> = services.iter().filter_map(address_of).collect();
     let by_mark = services.iter().any(|service| address_of(service).is_none());
+    let mut rest = None;
     let mut held = held::together(holdings, &vips, &mut lost);
+    let master_only: HashSet<usize> =
+        services.iter().filter(|it| it.is_master_only).map(|it| it.line).collect();
     for holding in &mut held {
-        held::judge_directors(holding, &vips, &mut built, &mut lost);
-        holding.addresses.retain(|address| !by_mark && !served.contains(address));
+        let mut is_used = false;
+        for service in
+            built.iter_mut().filter(|(line, it)| master_only.contains(line) && holding.covers(it, &vips))
+        {
+            held::serve_on_master(holding, &hosts, service, &mut lost);
+            is_used = true;
+        }
+        held::check_directors(holding, &vips, &mut built, &mut lost);
+        // On a router, and beside an active/standby virtual server, the remaining traffic stays with the master too.
+        let keeps_rest = general.router || is_used;
+        let is_balanced = |address: &mut IpAddr| by_mark || served.contains(address);
+        let balanced = holding.addresses.extract_if(.., is_balanced).count();
+        if balanced > 0 && keeps_rest {
+            rest.get_or_insert_with(|| holding.clone());
+        } else if balanced > 0 {
+            placeholders.push(Note::new(holding.line, ALL_DIRECTORS));
+        }
+        if keeps_rest || !holding.addresses.is_empty() {
+            unknown.append(&mut holding.unknown);
+        }
     }
     held.retain(|holding| !holding.addresses.is_empty());
-    built.extend(held::services(&held, &hosts, &mut taken, &mut placeholders));
+    if !held.is_empty() {
+        placeholders.push(Note::general(
+            "`services`: one host at a time serves each VIP, as with VRRP. For active-active, see the migration guide",
+        ));
+    } else if let Some(rest) = rest {
+        held.push(Holding { check: None, all_failed: AllFailed::Serve, ..rest });
+    }
+    general.cuts_sessions = general.router && held.iter().any(|holding| holding.check.is_some());
+    built.extend(held::services(&held, &hosts, &mut taken, general.router, &mut lost));
     if let Some((line, _)) = built.get(MAX_SERVICES) {
         let what = format_args!(
-            "the addresses without a virtual server: a cluster has at most {MAX_SERVICES} services"
+            "the VIPs without a virtual server need a service, but the limit of {MAX_SERVICES} is reached. Move them to a second cluster"
         );
         lost.push(Note::new(*line, what));
         built.truncate(MAX_SERVICES);
@@ -157,11 +214,39 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
         &mut placeholders,
         &mut lost,
     );
-    let mut definition = text::Definition { port_offset, program, vips, hosts, general, built, placeholders };
+    let vips = vips.iter().map(|vip| {
+        (*vip, prefixes.get(vip).copied().filter(|length| needs_route(*vip, *length, &directors)))
+    });
+    let mut seen = HashSet::new();
+    placeholders.retain(|note| seen.insert(note.what.clone()));
+    let mut definition =
+        text::Definition { port_offset, program, vips: vips.collect(), hosts, general, built, placeholders };
     let yaml = proof::prove(&mut definition, &mut lost)?;
     lost.sort();
     lost.dedup();
-    Ok(Imported { yaml, placeholders: definition.placeholders, lost })
+    unknown.sort();
+    unknown.dedup();
+    Ok(Imported { yaml, placeholders: definition.placeholders, lost, unknown })
+}
+
+/// Whether a VIP needs its prefix length. It does not if a host's own address is known to be in the same subnet.
+fn needs_route(vip: IpAddr, length: u8, hosts: &[Director]) -> bool {
+    let common_bits = |own: IpAddr| match (vip, own) {
+        (IpAddr::V4(vip), IpAddr::V4(own)) => (vip.to_bits() ^ own.to_bits()).leading_zeros(),
+        (IpAddr::V6(vip), IpAddr::V6(own)) => (vip.to_bits() ^ own.to_bits()).leading_zeros(),
+        _ => 0,
+    };
+    hosts.iter().filter_map(|host| host.address).all(|own| common_bits(own) < length.into())
+}
+
+/// Adds a note if a VIP is also a node's own address, as it is for a VRRP address owner.
+fn owned_vips(hosts: &[Director], vips: &[IpAddr], lost: &mut Vec<Note>) {
+    for address in hosts.iter().filter_map(|host| host.address).filter(|address| vips.contains(address)) {
+        lost.push(Note::general(format_args!(
+            "{address} is both a VIP and a node's own address, which onemac does not support. Give that node another address, \
+             and enter it as its `gossip` address"
+        )));
+    }
 }
 
 fn address_of(service: &Virtual) -> Option<IpAddr> {
@@ -183,13 +268,15 @@ fn each_once(services: Vec<Virtual>, elsewhere: &HashSet<IpAddr>, lost: &mut Vec
         };
         if let Some(first) = first_lines.get(&key) {
             let what = format_args!(
-                "this virtual service is there already, on line {first}: the first one is taken"
+                "this virtual service is already defined on line {first}; only the first definition is used"
             );
             lost.push(Note::new(service.line, what));
         } else if let Some(address) = address_of(&service).filter(|address| elsewhere.contains(address)) {
             lost.push(Note::new(
                 service.line,
-                format_args!("the virtual service of {address}: see its address"),
+                format_args!(
+                    "the virtual service on {address} is skipped, because that VIP is on another interface"
+                ),
             ));
         } else {
             first_lines.insert(key, service.line);
@@ -209,7 +296,7 @@ fn usable(
     let mut beyond = None;
     let mut share = |line: usize, address: IpAddr, what: &str| {
         if let Some(fault) = address_fault(address) {
-            let what = format_args!("the {what} {address}: it is {fault}, which hosts cannot share");
+            let what = format_args!("the {what} {address} is skipped: it is {fault}, which cannot be a VIP");
             lost.push(Note::new(line, what));
             return false;
         }
@@ -227,7 +314,7 @@ fn usable(
     let services: Vec<Virtual> = services
         .into_iter()
         .filter(|service| {
-            address_of(service).is_none_or(|address| share(service.line, address, "virtual service of"))
+            address_of(service).is_none_or(|address| share(service.line, address, "virtual service on"))
         })
         .collect();
     for (line, address) in vips {
@@ -235,14 +322,14 @@ fn usable(
     }
     if let Some((line, count)) = beyond {
         let what = format_args!(
-            "the addresses from this one on, in {count} places: a cluster has at most {MAX_VIPS}; make another cluster of them"
+            "{count} entries, starting with this one, exceed the limit of {MAX_VIPS} VIPs per cluster. Move them to a second cluster"
         );
         lost.push(Note::new(line, what));
     }
     (services, shared)
 }
 
-/// Services by firewall mark name no address. If the file has no other shared addresses, adds a placeholder for each family.
+/// Services by firewall mark name no address. If the file has no other VIPs, adds a placeholder for each family.
 fn vip_for_marks(
     services: &[Virtual],
     names_vips: bool,
@@ -267,9 +354,7 @@ fn vip_for_marks(
         stand_ins.push(vip);
         placeholders.push(Note::new(
             service.line,
-            format_args!(
-                "`vips`: {vip}: write the address whose packets get the firewall mark {mark} instead"
-            ),
+            format_args!("`vips`: replace {vip} with the address whose packets get the firewall mark {mark}"),
         ));
     }
     stand_ins
@@ -284,8 +369,8 @@ fn ask_for_gateways(built: &[Built], placeholders: &mut Vec<Note>) {
         let by_ipvs = without.iter().any(|backends| backends.forwarded_by() == Engine::Ipvs);
         let or = if by_ipvs { "" } else { "`snat: true`, or " };
         placeholders.push(Note::general(format_args!(
-            "`backends`, with `method: nat`: each answer must pass the host that has translated the question. Add {or}`gateway` \
-             with the address that the servers have as their gateway, which is none of `vips`"
+            "`backends`: with `method: nat`, replies must return through the director that forwarded the request. Add {or}`gateway` \
+             with the real servers' gateway address, which must not be in `vips`"
         )));
     }
 }
@@ -297,8 +382,8 @@ fn unused_gateways(built: &[Built], gateways: &[(usize, IpAddr, String)], lost: 
     let used: HashSet<IpAddr> = used.collect();
     for (line, address, device) in gateways.iter().filter(|(_, address, _)| !used.contains(address)) {
         let what = format_args!(
-            "{address} on {device}, the servers' side: only a service's one `gateway` is shared there; write it as that, if the \
-             servers answer through it"
+            "{address} on {device} is skipped: on the real servers' network, onemac shares only one address per service. If the \
+             servers use it as their gateway, enter it as the service's `gateway`"
         );
         lost.push(Note::new(*line, what));
     }
@@ -312,7 +397,8 @@ fn ask_for_unnamed(services: &[Virtual], mut named: HashSet<IpAddr>, placeholder
     for service in services {
         if let Some(address) = address_of(service).filter(|address| named.insert(*address)) {
             let what = format_args!(
-                "`vips`: {address} is in no `virtual_ipaddress`, but the hosts share it here: take it off their devices, or remove it"
+                "`vips`: {address} is not in any `virtual_ipaddress`, but onemac will manage it as a VIP. Remove it from the hosts' \
+                 interfaces, or from `vips`"
             );
             placeholders.push(Note::new(service.line, what));
         }

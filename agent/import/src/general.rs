@@ -18,8 +18,10 @@ pub(crate) struct General {
     timeouts: Option<(usize, IpvsTimeouts)>,
     /// The source has no number for the synchronisation.
     without_id: bool,
-    /// Whether the shared addresses are clients' default gateway.
+    /// Whether the VIPs are clients' default gateway.
     pub(crate) router: bool,
+    /// Whether forwarded sessions must leave a failed router at once. `cut_connections` does not apply to them.
+    pub(crate) cuts_sessions: bool,
 }
 
 impl General {
@@ -32,13 +34,16 @@ impl General {
     ) -> Result<(), String> {
         let id = match id {
             None | Some("0") => None,
-            Some(text) => {
-                Some(text.parse::<u8>().map_err(|_| format!("`{text}` is no number from 0 to 255"))?)
-            }
+            Some(text) => Some(
+                text.parse::<u8>()
+                    .map_err(|_| format!("the sync ID `{text}` must be a number from 0 to 255"))?,
+            ),
         };
         let sync = ConnectionSync { interface: interface.to_owned(), id: id.unwrap_or(ID) };
         if let Some((first, _)) = self.sync.as_ref().filter(|(_, first)| *first != sync) {
-            return Err(format!("connections are told by another device or number than on line {first}"));
+            return Err(format!(
+                "the sync interface or ID differs from the one on line {first}, which is used instead"
+            ));
         }
         self.without_id = id.is_none();
         self.sync.get_or_insert((line, sync));
@@ -63,7 +68,7 @@ impl General {
             if seconds > TIMEOUT_MAX {
                 lost.push(Note::new(
                     line,
-                    format_args!("the timeout of {seconds} s becomes {TIMEOUT_MAX} s"),
+                    format_args!("the timeout of {seconds} s is reduced to the maximum of {TIMEOUT_MAX} s"),
                 ));
             }
             *timeout = Some(Duration::from_secs(seconds.min(TIMEOUT_MAX)));
@@ -83,15 +88,15 @@ impl General {
         if !backends.any(|backends| backends.forwarded_by() == Engine::Ipvs) {
             self.sync = None;
             lost.extend(self.timeouts.take().map(|(line, _)| {
-                let what = "the timeouts of connections: nftables forwards these services, by the kernel's own \
-                            (`net.netfilter.nf_conntrack_tcp_timeout_*`)";
+                let what = "the timeouts for IPVS do not apply, because nftables forwards these services. Set \
+                            `net.netfilter.nf_conntrack_tcp_timeout_*` instead";
                 Note::new(line, what)
             }));
         }
         if let Some((line, ConnectionSync { interface, id })) = self.sync.as_ref().filter(|_| self.without_id)
         {
             let what = format_args!(
-                "`sync`: write a number instead of {id} that no other cluster on {interface} has"
+                "`sync`: replace the ID {id} with one that no other cluster on {interface} uses"
             );
             placeholders.push(Note::new(*line, what));
         }
@@ -100,6 +105,9 @@ impl General {
     /// The settings as lines of the definition.
     pub(crate) fn to_yaml(&self) -> String {
         let mut yaml = String::from(if self.router { "router: true\n" } else { "" });
+        if self.cuts_sessions {
+            yaml += "# Move forwarded sessions as soon as the check fails, as keepalived does.\ntiming: { drain_timeout: 0s }\n";
+        }
         if let Some((_, ConnectionSync { interface, id })) = &self.sync {
             yaml += &format!("sync: {{ interface: \"{interface}\", id: {id} }}\n");
         }

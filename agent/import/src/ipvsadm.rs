@@ -48,14 +48,14 @@ pub fn ipvsadm(text: &str) -> Result<Imported, Faults> {
     let Table { services, general, mut lost, others, .. } = table;
     if let Some((line, count)) = others {
         let what = format_args!(
-            "the commands that are not ipvsadm's, from this one on ({count}): the agent itself sets the shared addresses and \
-             forwarding; do the rest where the host is set up"
+            "commands other than ipvsadm are skipped ({count}, starting here). The agent configures the VIPs and forwarding \
+             itself; move anything else to the host's own configuration"
         );
         lost.push(Note::new(line, what));
     }
     if services.is_empty() {
         lost.push(Note::general(
-            "there is no virtual service in this file: `ipvsadm-save -n` prints the present table",
+            "the file contains no virtual service. `ipvsadm-save -n` prints the current table",
         ));
         return Err(Faults(lost));
     }
@@ -67,8 +67,7 @@ pub fn ipvsadm(text: &str) -> Result<Imported, Faults> {
 fn not_a_table(text: &str) -> Option<Note> {
     let lines = || text.lines().enumerate().map(|(index, line)| (index + 1, line.trim()));
     if let Some((line, _)) = lines().find(|(_, line)| line.starts_with("IP Virtual Server version")) {
-        let what =
-            "this is the table as `ipvsadm -L` shows it: save it with `ipvsadm-save -n`, and import that";
+        let what = "this is the output of `ipvsadm -L`. Import the output of `ipvsadm-save -n` instead";
         return Some(Note::new(line, what));
     }
     let names = |line: &str| {
@@ -77,7 +76,7 @@ fn not_a_table(text: &str) -> Option<Note> {
     };
     let (line, _) =
         lines().find(|(_, line)| !line.starts_with('#') && (names(line) || line.contains('`')))?;
-    let what = "the file has variables: run it, save the table that it makes with `ipvsadm-save -n`, and import that";
+    let what = "the script uses variables. Run it, and then import the output of `ipvsadm-save -n`";
     Some(Note::new(line, what))
 }
 
@@ -138,7 +137,7 @@ impl Table {
             Some(start) => &words[start..],
             None if is_bare => words,
             None if words.iter().any(|word| is(word, "ipvsadm-restore")) => {
-                let what = "this reads the table from another file: import that";
+                let what = "this command reads the table from another file. Import that file instead";
                 return self.lost.push(Note::new(number, what));
             }
             None => {
@@ -170,7 +169,7 @@ impl Table {
                 if added.is_err() {
                     self.refused.insert(own);
                 }
-                return added.map_err(|what| format!("{what}; this virtual service is left out"));
+                return added.map_err(|what| format!("{what}; this virtual service is skipped"));
             }
             Command::EditService => {
                 let edited = service(number, arguments)?;
@@ -192,7 +191,7 @@ impl Table {
                 let servers = &mut self.known(target)?.servers;
                 let there = servers.iter().position(|other| same(other, &server));
                 match (there, arguments.command) {
-                    (Some(_), Command::AddServer) => return Err("this real server is there already".into()),
+                    (Some(_), Command::AddServer) => return Err("this real server was already added".into()),
                     (None, Command::EditServer) => return Err("there is no such real server to edit".into()),
                     (Some(there), _) => servers[there] = server,
                     (None, _) => servers.push(server),
@@ -208,7 +207,9 @@ impl Table {
                 let seconds = arguments.words.iter().map(|word| word.parse::<u64>().ok());
                 let seconds: Vec<Option<u64>> = seconds.collect();
                 let [Some(_), Some(_), Some(_)] = seconds[..] else {
-                    return Err("--set takes three numbers of seconds: of tcp, tcpfin and udp".into());
+                    return Err(
+                        "--set takes three numbers: the tcp, tcpfin and udp timeouts in seconds".into()
+                    );
                 };
                 self.general.time_out(number, [seconds[0], seconds[1], seconds[2]], &mut self.lost);
             }
@@ -217,13 +218,17 @@ impl Table {
                 self.general.synchronise(number, interface, arguments.value("syncid"))?;
                 let others = ["mcast-group", "mcast-port", "mcast-ttl", "sync-maxlen"];
                 for other in others.into_iter().filter(|other| arguments.has(other)) {
-                    self.lost
-                        .push(Note::new(number, format_args!("`--{other}`: the kernel's own value holds")));
+                    self.lost.push(Note::new(
+                        number,
+                        format_args!("`--{other}` is not supported; the kernel's default is used"),
+                    ));
                 }
             }
             // onemac has both daemons or none.
             Command::StopDaemon => self.general.stop_synchronising(),
-            Command::Restore => return Err("this reads the table from another file: import that".into()),
+            Command::Restore => {
+                return Err("this command reads the table from another file. Import that file instead".into());
+            }
             Command::Other => {}
         }
         Ok(())
@@ -231,14 +236,14 @@ impl Table {
 
     fn add(&mut self, number: usize, arguments: &Arguments) -> Result<(), String> {
         if arguments.has("sctp-service") {
-            return Err("there are services of TCP and UDP, not of SCTP".into());
+            return Err("SCTP is not supported".into());
         }
         let service = service(number, arguments)?;
         if let Some(first) = self.services.get(service.target) {
             let first = first.line;
             self.lost.push(Note::new(
                 number,
-                format_args!("this virtual service is there already, on line {first}"),
+                format_args!("this virtual service is already defined on line {first}"),
             ));
             return Ok(());
         }
@@ -250,13 +255,14 @@ impl Table {
     fn known(&mut self, target: Target) -> Result<&mut Virtual, String> {
         self.services
             .get(target)
-            .ok_or_else(|| "no line before this one adds the virtual service (-A)".into())
+            .ok_or_else(|| "the virtual service has not been added (-A) on an earlier line".into())
     }
 
     fn persistence_engine(&mut self, number: usize, arguments: &Arguments) {
         if let Some(engine) = arguments.value("pe") {
-            let what =
-                format_args!("the persistence engine `{engine}`: clients are told apart by their address");
+            let what = format_args!(
+                "the persistence engine `{engine}` is not supported; persistence uses the client's IP address"
+            );
             self.lost.push(Note::new(number, what));
         }
     }
@@ -268,11 +274,9 @@ fn same(one: &RealServer, other: &RealServer) -> bool {
 
 fn target(arguments: &Arguments) -> Result<Target, String> {
     if let Some(mark) = arguments.value("f") {
-        let mark: u32 = mark
-            .parse()
-            .ok()
-            .filter(|mark| *mark > 0)
-            .ok_or_else(|| format!("`{mark}` is no firewall mark: write a whole number from 1"))?;
+        let mark: u32 = mark.parse().ok().filter(|mark| *mark > 0).ok_or_else(|| {
+            format!("`{mark}` is not a valid firewall mark; expected a positive whole number")
+        })?;
         return Ok(Target::Mark { mark, ipv6: arguments.has("6") });
     }
     let (protocol, text) = match (arguments.value("t"), arguments.value("u")) {
@@ -298,7 +302,7 @@ fn service(number: usize, arguments: &Arguments) -> Result<Virtual, String> {
     }
     if arguments.has("p") {
         let seconds = arguments.value("p").map_or(Ok(PERSISTENCE_SECONDS), |text| {
-            text.parse().map_err(|_| format!("`{text}` is no timeout in seconds"))
+            text.parse().map_err(|_| format!("`{text}` is not a timeout in seconds"))
         })?;
         service.persistence = Some(Duration::from_secs(seconds));
     }
@@ -316,11 +320,11 @@ fn server(number: usize, arguments: &Arguments) -> Result<RealServer, String> {
     let method = match (arguments.has("m"), arguments.has("i")) {
         (true, false) => Method::Nat,
         (false, true) => Method::Tunnel,
-        (true, true) => return Err("-m and -i exclude each other".into()),
+        (true, true) => return Err("-m and -i cannot be combined".into()),
         (false, false) => Method::Direct,
     };
     let number_of = |option: &str, default: u32| match arguments.value(option) {
-        Some(text) => text.parse().map_err(|_| format!("`{text}` is no whole number")),
+        Some(text) => text.parse().map_err(|_| format!("`{text}` is not a whole number")),
         None => Ok(default),
     };
     let mut server = RealServer::new(number, address, port, method);
@@ -343,11 +347,15 @@ fn endpoint(text: &str) -> Result<(IpAddr, Option<u16>), String> {
         None => text.rsplit_once(':').map_or((text, None), |(address, port)| (address, Some(port))),
     };
     let Ok(address) = address.parse() else {
-        return Err(format!("`{address}` is no address: save the table with numbers, `ipvsadm -S -n`"));
+        return Err(format!(
+            "`{address}` is not an IP address. Save the table in numeric form with `ipvsadm -S -n`"
+        ));
     };
     let Some(port) = port else { return Ok((address, None)) };
     match port.parse().ok().or_else(|| ports::port(port)) {
         Some(port) => Ok((address, Some(port))),
-        None => Err(format!("`{port}` is no port: save the table with numbers, `ipvsadm -S -n`")),
+        None => {
+            Err(format!("`{port}` is not a known port. Save the table in numeric form with `ipvsadm -S -n`"))
+        }
     }
 }

@@ -1,49 +1,88 @@
-//! The configuration of keepalived: its virtual servers become services, the addresses of its VRRP instances the shared
-//! ones. VRRP's own settings (router ids, passwords) have no counterpart, because onemac has no master.
+//! Imports keepalived.conf: virtual servers become services, and the addresses of VRRP instances become VIPs.
 //!
-//! `keywords` lists every keyword with its treatment; the other modules read those with a counterpart. As in keepalived, a
-//! value that cannot be read is left out, here with a note.
+//! A [`Reader`] reads the configuration as one node sees it, and `cluster` combines the nodes. `keywords` lists how every keyword
+//! is treated. As in keepalived, an invalid value is skipped; here it also gets a note.
 
 mod addresses;
 mod check;
+mod cluster;
 mod command;
+mod election;
 mod expand;
+mod gateway;
 mod keywords;
+mod nodes;
+mod real_servers;
 mod syntax;
+mod tracking;
 mod virtual_server;
 mod vrrp;
 
 use std::collections::HashMap;
 use std::fmt::Display;
 
+use onemac_definition::ClientCertificate;
+
 use crate::Imported;
 use crate::assemble::{Source, assemble};
 use crate::notes::{Faults, Note};
 use keywords::Use;
+use nodes::Node;
 use syntax::Statement;
 
-/// Makes a cluster definition of `keepalived.conf`.
+/// One node's keepalived.conf, or a file that several nodes share through `@HOST` lines.
+#[derive(Clone, Copy, Debug)]
+pub struct ConfigFile<'a> {
+    /// The host name to use for the node, if one is known.
+    pub name: Option<&'a str>,
+    /// The contents, with included files already inserted.
+    pub text: &'a str,
+}
+
+/// What the operator knows and keepalived.conf does not say.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Options<'a> {
+    /// Import only the VIPs on this interface, as the first node names it.
+    pub interface: Option<&'a str>,
+    /// Whether the VIPs are the clients' default gateway.
+    pub router: Option<bool>,
+}
+
+/// Imports a single `keepalived.conf`.
 ///
 /// # Errors
 ///
 /// If nothing in the file can be converted, with the reasons.
 pub fn keepalived(text: &str) -> Result<Imported, Faults> {
-    keepalived_on(text, None)
+    keepalived_cluster(&[ConfigFile { name: None, text }], Options::default())
 }
 
-/// Like [`keepalived`], for the addresses on one device alone, if one is named.
+/// Imports the files of a cluster's nodes together. Line numbers in notes run on from one file to the next.
 ///
 /// # Errors
 ///
-/// Also if no address is on that device.
-pub fn keepalived_on(text: &str, device: Option<&str>) -> Result<Imported, Faults> {
-    if let Some(line) = text.lines().position(is_of_template) {
+/// If nothing in the files can be converted, or no VIP is on the chosen interface.
+pub fn keepalived_cluster(files: &[ConfigFile<'_>], options: Options<'_>) -> Result<Imported, Faults> {
+    if let Some(line) = files.iter().flat_map(|file| file.text.lines()).position(is_of_template) {
         let what =
-            "this is a template, without its values: import the file that it makes, as a director has it";
-        return Err(Faults(vec![Note::new(line + 1, what)]));
+            "this is a template with unresolved variables. Import the rendered file from a node instead";
+        return Err(Faults::one(Note::new(line + 1, what)));
     }
+    let mut source = cluster::combine(nodes::read(files), options)?;
+    if source.services.is_empty() && source.vips.is_empty() {
+        source.lost.push(Note::general(
+            "the file contains no virtual_server or virtual_ipaddress that can be imported",
+        ));
+        return Err(Faults(source.lost));
+    }
+    assemble(source)
+}
+
+/// Reads a file as keepalived does on `host`. `offset` is added to its line numbers.
+fn read_node(text: &str, offset: usize, host: Option<&str>) -> Node {
     let mut lost = Vec::new();
-    let statements = syntax::parse(text, &mut lost);
+    let lines = expand::expand(text, offset, host, &mut lost);
+    let statements = syntax::parse(lines, &mut lost);
     let named = |keyword: &'static str| {
         let all = statements.iter().filter(move |statement| statement.keyword() == keyword);
         all.filter_map(|statement| Some((statement.value()?, statement))).collect::<HashMap<_, _>>()
@@ -55,14 +94,20 @@ pub fn keepalived_on(text: &str, device: Option<&str>) -> Result<Imported, Fault
         sync_groups: statements.iter().filter(|statement| statement.keyword() == "vrrp_sync_group").collect(),
         members: named("vrrp_instance"),
         instances: Vec::new(),
-        master_priority: vrrp::master_priority(&statements),
+        has_virtual_servers: !named("virtual_server").is_empty(),
         is_strict: false,
+        has_firewall_rules: true,
+        version: None,
         interface: None,
         script_user: None,
+        client_certificate: None,
     };
     // Global settings are read first, wherever they are in the file.
     for statement in statements.iter().filter(|statement| statement.keyword() == "global_defs") {
         reader.global(statement, &statements);
+    }
+    for statement in statements.iter().filter(|statement| statement.keyword() == "SSL") {
+        reader.ssl(statement);
     }
     reader.review(&["top"], &Statement { block: statements.clone(), ..Statement::default() });
     for statement in &statements {
@@ -73,15 +118,7 @@ pub fn keepalived_on(text: &str, device: Option<&str>) -> Result<Imported, Fault
             _ => {}
         }
     }
-    reader.finish(device)?;
-    let Reader { mut source, .. } = reader;
-    if source.services.is_empty() && source.vips.is_empty() {
-        source.lost.push(Note::general(
-            "there is neither a virtual_server nor a virtual_ipaddress in this file that could be carried over",
-        ));
-        return Err(Faults(source.lost));
-    }
-    assemble(source)
+    Node { name: host.map(str::to_owned), source: reader.source, instances: reader.instances }
 }
 
 /// Whether a line has a placeholder or an instruction of Jinja, ERB, Go or shell templates.
@@ -111,14 +148,19 @@ struct Reader<'a> {
     /// Blocks of the VRRP instances, by name.
     members: HashMap<&'a str, &'a Statement>,
     instances: Vec<vrrp::Instance>,
-    /// Highest priority of the instances that begin as master.
-    master_priority: u8,
-    /// Whether instances keep to the RFC by default, and keepalived writes firewall rules for that.
+    has_virtual_servers: bool,
+    /// Whether instances are in strict mode by default.
     is_strict: bool,
-    /// Default device of addresses.
+    /// Whether keepalived may install firewall rules to enforce strict mode.
+    has_firewall_rules: bool,
+    /// Default VRRP version.
+    version: Option<String>,
+    /// Default interface of instances.
     interface: Option<String>,
     /// Default user of commands.
     script_user: Option<String>,
+    /// The certificate that SSL_GET presents.
+    client_certificate: Option<ClientCertificate>,
 }
 
 impl Reader<'_> {
@@ -128,17 +170,15 @@ impl Reader<'_> {
 
     /// Asks the operator, at the first place only.
     fn ask_once(&mut self, note: Note) {
-        if !self.source.asked.iter().any(|asked| asked.what == note.what) {
-            self.source.asked.push(note);
-        }
+        self.source.ask_once(note);
     }
 
     /// Asks for a shorter timeout if it delays the tries of a check. Both times are in seconds.
     fn ask_for_interval(&mut self, check: &Statement, interval: f64, timeout: f64) {
         if timeout > interval {
             let what = format_args!(
-                "`interval`: tries come every {timeout} s instead of {interval} s, since a `timeout` must fit between them; lower both to \
-                 find failures as soon as before"
+                "`interval`: the check runs every {timeout} s instead of {interval} s, because the interval cannot be shorter than \
+                 the `timeout`. Lower both to detect failures as quickly as before"
             );
             self.ask_once(Note::new(check.line, what));
         }
@@ -155,8 +195,9 @@ impl Reader<'_> {
             let keyword = statement.keyword();
             if syntax::is_include(keyword) {
                 let file = statement.value().unwrap_or_default();
-                let what =
-                    format_args!("the file {file} is not there: write its text here instead of this line");
+                let what = format_args!(
+                    "cannot read the included file {file}. Copy it to this machine, or paste its contents here"
+                );
                 self.lost(statement, what);
                 continue;
             }
@@ -164,32 +205,17 @@ impl Reader<'_> {
                 None => self.lost(
                     statement,
                     format_args!(
-                        "`{}`: keepalived knows no such keyword here and ignores it",
+                        "`{}`: unknown keyword in this block; keepalived ignores it too",
                         statement.words.join(" ")
                     ),
                 ),
-                Some(Use::Told(instead)) if !is_off(statement) => {
+                Some(Use::Unsupported(instead)) if !is_off(statement) => {
                     self.lost(statement, format_args!("`{}`: {instead}", statement.words.join(" ")));
                 }
-                Some(Use::Read | Use::Told(_) | Use::Nothing) => {}
+                Some(Use::Read | Use::Unsupported(_) | Use::Irrelevant) => {}
             }
-            self.only_here(kinds, statement);
-            self.one_value(statement);
-        }
-    }
 
-    /// Adds a note on a setting for one host only, if that makes a difference.
-    fn only_here(&mut self, kinds: &[&str], statement: &Statement) {
-        let of_hosts = ["interface", "state", "priority", "unicast_src_ip", "mcast_src_ip", "unicast_peer"];
-        let is_read = keywords::find(kinds, statement.keyword()) == Some(Use::Read);
-        if let Some(host) =
-            statement.only_on.as_ref().filter(|_| is_read && !of_hosts.contains(&statement.keyword()))
-        {
-            let what = format!(
-                "`{}` for the host {host} only: all hosts have the same definition",
-                statement.words.join(" ")
-            );
-            self.lost(statement, what);
+            self.one_value(statement);
         }
     }
 
@@ -208,28 +234,28 @@ impl Reader<'_> {
         let what = match keyword {
             "weight" if matches!(rest, [word] if word.ends_with("reverse")) => return,
             "user" | "script_user" if rest[0].trim_start_matches(':') != statement.words[1] => {
-                "a command runs with its user's own group: make that one suffice"
+                "onemac runs a command with the primary group of its user. Make sure that this is sufficient"
             }
             "script" | "misc_path" => {
-                "keepalived ignores what follows the program: write the whole command in quotes"
+                "keepalived ignores unquoted arguments. Put the whole command in quotes"
             }
-            _ if is_in(LISTS) => {
-                "keepalived reads the entries of a list in braces, one a line: write them there"
+            _ if is_in(LISTS) => "keepalived expects the entries of a list in braces, one per line",
+            _ if is_in(SETTINGS) => {
+                "keepalived reads only one setting per line. Move it to a line of its own"
             }
-            _ if is_in(SETTINGS) => "keepalived reads one setting a line: write it on its own",
             _ => return,
         };
-        self.lost(statement, format_args!("`{}`: {what}", rest.join(" ")));
+        self.lost(statement, format_args!("`{}` is ignored: {what}", rest.join(" ")));
     }
 
     fn global(&mut self, block: &Statement, all: &[Statement]) {
         self.review(&["global_defs"], block);
         for statement in &block.block {
             match statement.keyword() {
+                "vrrp_strict" => self.is_strict = !is_off(statement),
                 // `vrrp_iptables` without a chain turns the rules off.
-                "vrrp_strict" => {
-                    self.is_strict = block.get("vrrp_iptables").is_none_or(|rules| rules.value().is_some());
-                }
+                "vrrp_iptables" => self.has_firewall_rules = statement.value().is_some(),
+                "vrrp_version" => self.version = statement.value().map(str::to_owned),
                 "default_interface" => self.interface = statement.value().map(str::to_owned),
                 "script_user" => self.script_user = statement.value().map(str::to_owned),
                 // With this keyword, keepalived does not run commands as root by default.
@@ -258,8 +284,8 @@ impl Reader<'_> {
         if let Some(user) = own.and_then(Statement::value).or(self.script_user.as_deref()) {
             return user.to_owned();
         }
-        let what = "`user: root`: keepalived runs commands as the user keepalived_script where there is one, else as root; \
-                    write which";
+        let what = "`user: root`: keepalived runs scripts as keepalived_script if that user exists, and otherwise as root. \
+                    Change `user` if your hosts have that user";
         self.ask_once(Note::general(what));
         "root".to_owned()
     }
@@ -267,9 +293,11 @@ impl Reader<'_> {
     /// Reads `lvs_sync_daemon INTERFACE [[inst] INSTANCE] [id ID] …`. The default id is that of the VRRP instance.
     fn synchronise(&mut self, statement: &Statement, all: &[Statement]) -> Result<(), String> {
         const OPTIONS: [&str; 4] = ["maxlen", "port", "ttl", "group"];
-        let interface = statement.value().ok_or("the device of `lvs_sync_daemon` is missing")?;
+        let interface = statement.value().ok_or("`lvs_sync_daemon` needs an interface")?;
         for option in OPTIONS.into_iter().filter(|option| behind(statement, option).is_some()) {
-            let what = format_args!("`{option}` of the synchronisation: the kernel's own value holds");
+            let what = format_args!(
+                "the `{option}` option of `lvs_sync_daemon` is not supported; the kernel's default is used"
+            );
             self.lost(statement, what);
         }
         let instance = behind(statement, "inst").or(statement.word(2));
@@ -289,10 +317,10 @@ fn behind<'a>(statement: &'a Statement, name: &str) -> Option<&'a str> {
 
 /// A whole number within bounds.
 fn number<T: TryFrom<u64>>(text: Option<&str>, keyword: &str) -> Result<T, String> {
-    let text = text.ok_or_else(|| format!("the value of `{keyword}` is missing"))?;
+    let text = text.ok_or_else(|| format!("`{keyword}` needs a value"))?;
     let number = text.parse::<u64>().ok().and_then(|number| T::try_from(number).ok());
     number.ok_or_else(|| {
-        format!("`{keyword}` is `{text}`, which is no whole number, or too large: it is left out")
+        format!("`{keyword}`: `{text}` is not a whole number in the allowed range and is skipped")
     })
 }
 

@@ -1,8 +1,8 @@
-//! Cluster definitions from other load balancers' files: the saved table of ipvsadm, the configuration of keepalived.
+//! Converts the configuration of keepalived, or a saved ipvsadm table, into a onemac config.
 //!
-//! [`ipvsadm()`] and [`keepalived()`] turn a text into an [`Imported`]: a definition that `onemac check` accepts, and notes
-//! on settings that the source lacks (placeholders) and on settings that the definition cannot have (lost). Both readers
-//! produce the same virtual services, as in LVS; `assemble` turns them into onemac's. The crate is pure: text in, text out.
+//! [`ipvsadm()`] and [`keepalived_cluster`] return an [`Imported`]: a config that `onemac check` accepts, with notes on values to
+//! fill in and on every known difference in behaviour. Both readers produce LVS virtual services, which `assemble` turns into
+//! onemac services. The crate does no I/O.
 
 mod assemble;
 mod general;
@@ -16,16 +16,18 @@ mod tests;
 mod words;
 
 pub use ipvsadm::ipvsadm;
-pub use keepalived::{keepalived, keepalived_on};
+pub use keepalived::{ConfigFile, Options, keepalived, keepalived_cluster};
 pub use notes::{Faults, Note};
 
-/// A definition that was made from another program's file.
+/// The result of an import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Imported {
-    /// The cluster definition in YAML, with comments that name its placeholders.
+    /// The config in YAML, with comments that name its placeholders.
     pub yaml: String,
     /// Settings that the source lacks, for the operator to fill in.
     pub placeholders: Vec<Note>,
-    /// Settings of the source that the definition lacks.
+    /// Settings that were not imported, or that behave differently in onemac.
     pub lost: Vec<Note>,
+    /// Facts that the given files do not reveal, and on which the right config depends.
+    pub unknown: Vec<Note>,
 }

@@ -36,6 +36,8 @@ pub(crate) struct Virtual {
     pub(crate) servers: Vec<RealServer>,
     /// Checks of the servers in their order, if they differ.
     pub(crate) checks: Vec<Option<Check>>,
+    /// Whether each node is its own only real server, so that the VRRP master serves all clients.
+    pub(crate) is_master_only: bool,
 }
 
 impl Virtual {
@@ -56,6 +58,7 @@ impl Virtual {
             check: None,
             servers: Vec::new(),
             checks: Vec::new(),
+            is_master_only: false,
         }
     }
 }
@@ -84,12 +87,12 @@ impl RealServer {
 
 /// The scheduler of a name; the error names all of them.
 pub(crate) fn scheduler(name: &str) -> Result<Scheduler, String> {
-    word(name).ok_or_else(|| format!("`{name}` is no scheduler; there are {}", words::<Scheduler>()))
+    word(name).ok_or_else(|| format!("`{name}` is not a scheduler; expected one of {}", words::<Scheduler>()))
 }
 
 /// The flag of a name; the error names all of them.
 pub(crate) fn flag(name: &str) -> Result<Flag, String> {
-    word(name).ok_or_else(|| format!("`{name}` is no flag; there are {}", words::<Flag>()))
+    word(name).ok_or_else(|| format!("`{name}` is not a scheduler flag; expected one of {}", words::<Flag>()))
 }
 
 /// The kind of tunnel, by its name in ipvsadm and keepalived.
@@ -99,15 +102,16 @@ pub(crate) fn tunnel(kind: &str, port: Option<&str>) -> Result<Tunnel, String> {
         ("gre", _) => Ok(Tunnel::Gre),
         ("gue", Some(port)) => match port.parse() {
             Ok(port) if port > 0 => Ok(Tunnel::Gue { port }),
-            _ => Err(format!("`{port}` is no port of a tunnel")),
+            _ => Err(format!("`{port}` is not a valid tunnel port")),
         },
         ("gue", None) => Err("a tunnel of type gue needs a port".into()),
-        _ => Err(format!("`{kind}` is no type of tunnels; there are ipip, gue and gre")),
+        _ => Err(format!("`{kind}` is not a tunnel type; expected ipip, gue or gre")),
     }
 }
 
 /// Note on the checksum options of tunnels, which have no counterpart.
-pub(crate) const CHECKSUMS: &str = "the checksums of the tunnel: the definition knows none";
+pub(crate) const CHECKSUMS: &str =
+    "tunnel checksum options are not supported; the tunnel is used without checksums";
 
 fn word<W: Keyword>(name: &str) -> Option<W> {
     W::ALL.iter().copied().find(|word| word.as_str() == name)
@@ -122,7 +126,7 @@ pub(crate) fn netmask(text: &str) -> Result<Option<Netmask>, String> {
     if let Ok(mask) = text.parse::<Ipv4Addr>() {
         let ones = mask.to_bits().leading_ones();
         if ones == 0 || ones + mask.to_bits().trailing_zeros() != 32 && ones != 32 {
-            return Err(format!("`{text}` is no netmask such as 255.255.255.0"));
+            return Err(format!("`{text}` is not a valid netmask, such as 255.255.255.0"));
         }
         let length = u8::try_from(ones).unwrap_or(32);
         return Ok((length != 32).then_some(Netmask::V4(length)));
@@ -130,6 +134,8 @@ pub(crate) fn netmask(text: &str) -> Result<Option<Netmask>, String> {
     match text.parse::<u8>() {
         Ok(128) => Ok(None),
         Ok(length @ 1..128) => Ok(Some(Netmask::V6(length))),
-        _ => Err(format!("`{text}` is no netmask: write 255.255.255.0 for IPv4, a prefix length for IPv6")),
+        _ => Err(format!(
+            "`{text}` is not a valid netmask. Use the form 255.255.255.0 for IPv4, or a prefix length for IPv6"
+        )),
     }
 }

@@ -2,8 +2,9 @@ use onemac_definition::{
     AllFailed, Backends, Bytes, Check, CheckKind, Definition, Mode, Protocol, Quorum, ServerAddress, Service,
 };
 
-use crate::{Imported, ipvsadm, keepalived};
+use crate::{ConfigFile, Imported, Options, ipvsadm, keepalived, keepalived_cluster};
 
+mod nodes;
 mod vrrp;
 
 fn faults(read: fn(&str) -> Result<Imported, crate::Faults>, text: &str) -> String {
@@ -60,13 +61,13 @@ fn every_wrong_line_of_a_table_is_told_and_costs_no_other() {
     assert_eq!(definition.services.len(), 1);
     assert_eq!(told.lines().count(), 14, "{told}");
     for (line, part) in [
-        (1, "`fastest` is no scheduler; there are rr,"),
-        (2, "no line before this one adds"),
-        (3, "`www.example.org` is no address"),
+        (1, "`fastest` is not a scheduler; expected one of rr,"),
+        (2, "has not been added"),
+        (3, "`www.example.org` is not an IP address"),
         (4, "must be persistent"),
         (5, "no option `-q`"),
-        (6, "`no-such-port` is no port"),
-        (7, "not ipvsadm's"),
+        (6, "`no-such-port` is not a known port"),
+        (7, "other than ipvsadm"),
         (8, "two commands"),
         (9, "quotation mark"),
         (10, "SCTP"),
@@ -85,14 +86,14 @@ fn what_is_no_table_is_told_in_one_line() {
     let shown = "IP Virtual Server version 1.2.1 (size=4096)\nProt LocalAddress:Port Scheduler Flags\n";
     let script = "#!/bin/sh\nVIP=192.0.2.1\n/sbin/ipvsadm -C\n/sbin/ipvsadm -A -t $VIP:80 -s rr\n";
     for (text, part) in [
-        (shown, "f:1: this is the table as `ipvsadm -L` shows it: save it with `ipvsadm-save -n`"),
-        (script, "f:4: the file has variables: run it, save the table that it makes with `ipvsadm-save -n`"),
+        (shown, "f:1: this is the output of `ipvsadm -L`. Import the output of `ipvsadm-save -n`"),
+        (script, "f:4: the script uses variables. Run it, and then import the output of `ipvsadm-save -n`"),
         ("# empty rules file for ipvsadm\n", "no virtual service"),
     ] {
         let told = faults(ipvsadm, text);
         assert!(told.lines().count() == 1 && told.contains(part), "{told}");
     }
-    assert!(faults(keepalived, "global_defs {\n}\n").contains("neither a virtual_server nor"));
+    assert!(faults(keepalived, "global_defs {\n}\n").contains("no virtual_server or"));
 }
 
 #[test]
@@ -101,10 +102,7 @@ fn a_start_script_is_read_as_a_shell_reads_it() {
                 ipvsadm -a -t 192.0.2.1:80 -r 10.0.0.1 -g >/dev/null 2>&1; ipvsadm -Ln --timeout\necho done # ipvsadm\n";
     let (definition, told) = read(ipvsadm, text);
     assert_eq!(backends(&definition.services[0]).persistence.unwrap().as_secs(), 360);
-    assert!(
-        told.lines().count() == 1 && told.starts_with("f:2: the commands that are not ipvsadm's"),
-        "{told}"
-    );
+    assert!(told.lines().count() == 1 && told.starts_with("f:2: commands other than ipvsadm"), "{told}");
 }
 
 /// A mark's address is not in the table, so it becomes a placeholder, and another service's address is not used for it.
@@ -190,7 +188,7 @@ fn of_one_service_twice_the_first_is_taken() {
     let twice = virtual_server("", "").repeat(2);
     let (definition, told) = read(keepalived, &twice);
     assert_eq!(definition.services.len(), 1);
-    assert!(told.starts_with("f:9: this virtual service is there already, on line 1"), "{told}");
+    assert!(told.starts_with("f:9: this virtual service is already defined on line 1"), "{told}");
 }
 
 #[test]
@@ -201,7 +199,7 @@ fn a_flag_by_which_no_client_gets_an_answer_is_left_out() {
         );
         let imported = keepalived(&text).unwrap();
         assert_eq!(imported.yaml.contains("ops"), works, "{}", imported.yaml);
-        let told = imported.lost.iter().any(|note| note.what.starts_with("the flag ops: "));
+        let told = imported.lost.iter().any(|note| note.what.starts_with("the flag ops is dropped: "));
         assert_eq!(told, !works, "{:?}", imported.lost);
     }
 }
@@ -286,18 +284,30 @@ fn what_a_check_cannot_do_is_told() {
     for (check_, part) in [
         ("TCP_CHECK {\nbindto 10.0.0.9\n}", "`bindto 10.0.0.9`"),
         ("TCP_CHECK {\nfwmark 7\n}", "`fwmark 7`"),
-        ("TCP_CHECK {\nconnect_ip 10.0.0.2\nconnect_port 81\n}", "asks 10.0.0.2 port 81"),
-        ("SMTP_CHECK {\nhost {\nconnect_ip 10.0.0.2\n}\n}", "asks 10.0.0.2"),
-        ("TCP_CHECK {\n}\nTCP_CHECK {\nconnect_port 81\n}", "a real server has one check"),
+        ("TCP_CHECK {\nconnect_ip 10.0.0.2\nconnect_port 81\n}", "checks 10.0.0.2 port 81"),
+        ("SMTP_CHECK {\nhost {\nconnect_ip 10.0.0.2\n}\n}", "checks 10.0.0.2"),
+        ("TCP_CHECK {\n}\nTCP_CHECK {\nconnect_port 81\n}", "only one check"),
         ("PING_CHECK {\n}\nTCP_CHECK {\n}", "`PING_CHECK`"),
         ("MISC_CHECK {\nmisc_path /bin/x\nmisc_dynamic\n}", "`misc_dynamic`"),
         ("HTTP_GET {\nurl {\npath /a\ndigest 12\n}\n}", "`digest 12`"),
         ("HTTP_GET {\nurl {\npath /a\n}\nurl {\npath /b\n}\n}", "the url /b"),
-        ("TCP_CHECK {\nconnect_tmeout 3\n}", "knows no such keyword"),
+        ("TCP_CHECK {\nconnect_tmeout 3\n}", "unknown keyword"),
     ] {
         let (_, told) = check("", check_);
         assert!(told.lines().count() == 1 && told.contains(part), "{check_}: {told}");
     }
+}
+
+#[test]
+fn client_certificate_is_imported() {
+    let checked = virtual_server("", "SSL_GET {\nurl {\npath /\n}\n}");
+    let (definition, told) =
+        read(keepalived, &(checked + "SSL {\ncertificate /etc/a.pem\nkey /etc/a.key\npassword hunter2\n}\n"));
+    let kind = &backends(&definition.services[0]).check.as_ref().unwrap().kind;
+    let CheckKind::Http { tls: Some(tls), .. } = kind else { panic!("{kind:?}") };
+    let client = tls.client.clone().unwrap();
+    assert_eq!((client.cert, client.key), ("/etc/a.pem".into(), Some("/etc/a.key".into())));
+    assert!(told.contains("encrypted private keys") && !told.contains("hunter2"), "{told}");
 }
 
 #[test]
@@ -428,10 +438,7 @@ fn a_flag_that_keepalived_ignores_is_not_carried_over() {
 fn a_command_that_only_names_the_program_is_none_of_its_own() {
     let table = "-A -t 192.0.2.1:80\n-a -t 192.0.2.1:80 -r 10.0.0.1\n";
     let (_, told) = read(ipvsadm, &format!("{table}chkconfig ipvsadm on\n"));
-    assert!(
-        told.lines().count() == 1 && told.starts_with("f:3: the commands that are not ipvsadm's"),
-        "{told}"
-    );
+    assert!(told.lines().count() == 1 && told.starts_with("f:3: commands other than ipvsadm"), "{told}");
     let (_, told) = read(ipvsadm, &format!("{table}ipvsadm \u{2013}A -t 192.0.2.1:81\n"));
     assert!(told.contains('\u{2013}'), "{told}");
 }
@@ -440,7 +447,7 @@ fn a_command_that_only_names_the_program_is_none_of_its_own() {
 fn a_file_that_is_not_there_is_asked_for() {
     let text = virtual_server("include web.conf", "");
     let (_, told) = read(keepalived, &text);
-    assert!(told.starts_with("f:4: the file web.conf is not there"), "{told}");
+    assert!(told.starts_with("f:4: cannot read the included file web.conf"), "{told}");
 }
 
 #[test]
@@ -465,7 +472,7 @@ fn what_is_printed_is_accepted() {
     let broken = "HTTP_GET {\nurl {\npath \"no path\"\n}\n}";
     let (definition, told) = read(keepalived, &virtual_server("", broken));
     assert_eq!(backends(&definition.services[0]).check, None);
-    assert!(told.starts_with("f:1: the check of the service http: "), "{told}");
+    assert!(told.starts_with("f:1: the check of the service http had to be dropped: "), "{told}");
 }
 
 /// More services than a cluster can have: the first are converted, and one note covers the rest.
@@ -509,5 +516,5 @@ fn a_failed_server_keeps_its_connections_only_if_the_file_says_so() {
 #[test]
 fn a_refused_value_is_told_with_its_place_in_the_source_alone() {
     let (_, told) = read(keepalived, &virtual_server("", "HTTP_GET {\nurl {\npath \"/a b\"\n}\n}"));
-    assert!(told.starts_with("f:1: the check of the service http: `path`"), "{told}");
+    assert!(told.starts_with("f:1: the check of the service http had to be dropped: `path`"), "{told}");
 }

@@ -27,7 +27,7 @@ fn split(text: &str, is_script: bool) -> Result<Vec<Vec<String>>, String> {
         match (quote, c) {
             (Some(end), c) if c == end => quote = None,
             (Some('"') | None, '\\') => {
-                let escaped = chars.next().ok_or("there is nothing behind the last `\\`")?;
+                let escaped = chars.next().ok_or("the line ends with a `\\`")?;
                 word.get_or_insert_default().push(escaped);
             }
             (Some(_), c) => word.get_or_insert_default().push(c),
@@ -49,7 +49,7 @@ fn split(text: &str, is_script: bool) -> Result<Vec<Vec<String>>, String> {
         }
     }
     if quote.is_some() {
-        return Err("a quotation mark is open at the end of the line".into());
+        return Err("the closing quotation mark is missing".into());
     }
     commands.last_mut().into_iter().for_each(|last| last.extend(word.take()));
     Ok(commands)

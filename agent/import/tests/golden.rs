@@ -26,8 +26,9 @@ fn every_file_becomes_the_definition_beside_it() {
             writeln!(notes, "{title}:").unwrap();
             list.iter().for_each(|note| writeln!(notes, "{}", note.at(&name)).unwrap());
         };
-        tell("fill in", &imported.placeholders);
-        tell("lost", &imported.lost);
+        tell("review", &imported.placeholders);
+        tell("differs", &imported.lost);
+        tell("unknown", &imported.unknown);
         same(&source.with_file_name(format!("{name}.yaml")), &imported.yaml);
         same(&source.with_file_name(format!("{name}.notes")), &notes);
     }

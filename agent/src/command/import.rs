@@ -1,45 +1,72 @@
-//! `onemac import`: a cluster definition from another program's files.
+//! `onemac import`: converts keepalived or ipvsadm files into a onemac config.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use onemac_import::{Faults, Note, ipvsadm, keepalived_on};
+use onemac_import::{ConfigFile, Faults, Note, Options, ipvsadm, keepalived_cluster};
 
 use crate::cli::Import;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 
-/// Maximum depth of files that include each other; deeper ones include themselves.
+/// Maximum nesting of included files, which also ends include loops.
 const DEPTH: usize = 16;
 
-/// Prints the definition to standard output. Notes on settings to fill in, and on those that were lost, go to standard error.
+/// Prints the config to standard output and the notes to standard error. Fails if the config may behave differently.
 pub fn import(source: &Import) -> Result<()> {
-    let (Import::Ipvsadm { file } | Import::Keepalived { file, .. }) = source;
-    let read = |text: &str| match source {
-        Import::Ipvsadm { .. } => ipvsadm(text),
-        Import::Keepalived { interface, .. } => keepalived_on(text, interface.as_deref()),
-    };
-    // `-` and /dev/stdin alike, so that `ipvsadm -S -n` can be read directly.
-    let path = if file == Path::new("-") { Path::new("/dev/stdin") } else { file };
-    let bytes = fs::read(path).map_err(|e| usage!("cannot read {}: {e}", file.display()))?;
     let mut whole = Whole::default();
-    whole.add(file, &text(bytes), matches!(source, Import::Keepalived { .. }), 0);
-    let imported = read(&whole.text).map_err(|Faults(faults)| {
+    let imported = match source {
+        Import::Ipvsadm { file } => ipvsadm(&whole.read(file, false)?),
+        Import::Keepalived { file, peers, interface, router, no_router } => {
+            let paths: Vec<&PathBuf> = std::iter::once(file).chain(peers).collect();
+            refuse_repeated(&paths)?;
+            let texts = paths.iter().map(|path| whole.read(path, true)).collect::<Result<Vec<_>>>()?;
+            let files =
+                paths.iter().zip(&texts).map(|(path, text)| ConfigFile { name: host_name(path), text });
+            let router = (*router || *no_router).then_some(*router);
+            keepalived_cluster(
+                &files.collect::<Vec<_>>(),
+                Options { interface: interface.as_deref(), router },
+            )
+        }
+    };
+    let imported = imported.map_err(|Faults(faults)| {
         let faults: Vec<String> = faults.iter().map(|note| whole.place(note)).collect();
         let begin = if faults.len() > 1 { "\n" } else { " " };
         usage!("nothing was imported:{begin}{}", faults.join("\n"))
     })?;
     print!("{}", imported.yaml);
-    for note in &imported.placeholders {
-        eprintln!("to fill in: {}", whole.place(note));
+    for (label, notes) in
+        [("review", &imported.placeholders), ("differs", &imported.lost), ("unknown", &imported.unknown)]
+    {
+        notes.iter().for_each(|note| eprintln!("{label}: {}", whole.place(note)));
     }
-    for note in &imported.lost {
-        eprintln!("not carried over: {}", whole.place(note));
-    }
-    match imported.lost.len() {
+    match imported.lost.len() + imported.unknown.len() {
         0 => Ok(()),
-        1 => Err(Failure::failed("one thing could not be carried over, see above")),
-        count => Err(failed!("{count} things could not be carried over, see above")),
+        count => Err(failed!(
+            "the imported config may not behave like the original: see the {} marked `differs` or `unknown` above",
+            if count == 1 { "line".to_owned() } else { format!("{count} lines") }
+        )),
     }
+}
+
+/// The same file twice would pass for two nodes with equal priorities.
+fn refuse_repeated(paths: &[&PathBuf]) -> Result<()> {
+    let real: Vec<PathBuf> =
+        paths.iter().map(|path| path.canonicalize().unwrap_or_else(|_| (*path).clone())).collect();
+    match (1..real.len()).find(|index| real[..*index].contains(&real[*index])) {
+        Some(index) => Err(usage!("{} is given twice. Pass each node's file once", paths[index].display())),
+        None => Ok(()),
+    }
+}
+
+/// The host that a file is named after: `lb1.conf` and `lb1/keepalived.conf` both give `lb1`.
+fn host_name(path: &Path) -> Option<&str> {
+    let names = [path.file_stem(), path.parent().and_then(Path::file_name)];
+    names
+        .into_iter()
+        .flatten()
+        .filter_map(|name| name.to_str())
+        .find(|name| !["keepalived", "-"].contains(name))
 }
 
 /// UTF-8, or UTF-16 as some editors save it. Comments in another encoding do no harm.
@@ -61,14 +88,27 @@ struct Whole {
 }
 
 impl Whole {
+    /// Appends a file given on the command line, and returns its text with the included files inserted.
+    fn read(&mut self, file: &Path, includes: bool) -> Result<String> {
+        let path = if file == Path::new("-") { Path::new("/dev/stdin") } else { file };
+        let bytes = fs::read(path).map_err(|e| usage!("cannot read {}: {e}", file.display()))?;
+        let start = self.text.len();
+        self.add(file, &text(bytes), includes, 0);
+        Ok(self.text[start..].to_owned())
+    }
+
     fn add(&mut self, file: &Path, text: &str, includes: bool, depth: usize) {
         self.parts.push((self.lines, file.to_owned(), 0));
         for (index, line) in text.lines().enumerate() {
-            let included =
-                Some(line).filter(|_| includes && depth < DEPTH).and_then(|line| included(file, line));
-            match included {
+            // The condition of `@HOST include FILE` applies to every included line.
+            let condition =
+                line.trim_start().split_once(char::is_whitespace).filter(|(first, _)| first.starts_with('@'));
+            let (condition, statement) =
+                condition.map_or((String::new(), line), |(first, rest)| (format!("{first} "), rest));
+            match (includes && depth < DEPTH).then(|| included(file, statement)).flatten() {
                 Some(files) => {
                     for (path, text) in files {
+                        let text: String = text.lines().flat_map(|line| [&condition, line, "\n"]).collect();
                         self.add(&path, &text, includes, depth + 1);
                     }
                     self.parts.push((self.lines, file.to_owned(), index + 1));
@@ -163,6 +203,27 @@ mod tests {
         let expected =
             ["main.conf:1", "a.conf:1", "a.conf:2", "b.conf:1", "main.conf:3", "main.conf:4", "main.conf:5"];
         assert_eq!(places.iter().map(shown).collect::<Vec<_>>(), expected.map(|place| format!("{place}: x")));
+    }
+
+    #[test]
+    fn conditional_include_applies_to_every_line() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join("lb1.conf"), "state MASTER\npriority 150\n").unwrap();
+        let mut whole = Whole::default();
+        whole.add(&folder.path().join("main.conf"), "@lb1 include lb1.conf\n", true, 0);
+        assert_eq!(whole.text, "@lb1 state MASTER\n@lb1 priority 150\n");
+    }
+
+    #[test]
+    fn hosts_are_named_after_their_files() {
+        let paths = ["old/lb1.conf", "lb2/keepalived.conf", "/etc/keepalived/keepalived.conf", "-"];
+        assert_eq!(paths.map(|path| host_name(Path::new(path))), [Some("lb1"), Some("lb2"), None, None]);
+    }
+
+    #[test]
+    fn one_file_cannot_stand_for_two_nodes() {
+        let [a, b] = ["a.conf", "b.conf"].map(PathBuf::from);
+        assert!(refuse_repeated(&[&a, &b]).is_ok() && refuse_repeated(&[&a, &b, &a]).is_err());
     }
 
     #[test]

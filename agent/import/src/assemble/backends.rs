@@ -15,7 +15,7 @@ use crate::notes::Note;
 /// Longest persistence that a definition allows.
 const PERSISTENCE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Surroundings of the real servers: shared addresses, the hosts' own if all are known, and the servers' gateways with line and
+/// Surroundings of the real servers: VIPs, the hosts' own if all are known, and the servers' gateways with line and
 /// device.
 pub(super) type Surroundings<'a> = (&'a [IpAddr], &'a [IpAddr], &'a [(usize, IpAddr, String)]);
 
@@ -31,33 +31,33 @@ pub(super) fn backends(
     let mut known = HashSet::new();
     let checks = service.checks.iter().cloned().chain(std::iter::repeat(None));
     for (real, check) in service.servers.iter().zip(checks) {
-        let mut tell = |what: String| {
-            lost.push(Note::new(real.line, format!("the real server {}: {what}", real.address)))
-        };
+        let mut tell =
+            |what: String| lost.push(Note::new(real.line, format!("real server {}: {what}", real.address)));
         let address = match place(real.address, vips) {
             Ok(address) => address,
             Err(fault) => {
-                tell(format!("it is {fault}, to which no director forwards"));
+                tell(format!("skipped, because it is {fault}"));
                 continue;
             }
         };
         if address != ServerAddress::Local && (real.method, real.tunnel) != way {
             tell(format!(
-                "it is reached by {}, the others by {}, and a service has one method: give it a service of its own",
+                "skipped, because it uses the method {} while the others use {}. A service has only one method, so move it to a \
+                 separate service",
                 told((real.method, real.tunnel)),
                 told(way)
             ));
             continue;
         }
         if !same_family(service, real.address, vips) {
-            tell("it is of the other family than the virtual service".into());
+            tell("skipped, because its IP version differs from that of the virtual service".into());
             continue;
         }
         let server = Server {
             address,
             port: port(service, real).filter(|_| method == Method::Nat),
             weight: u16::try_from(real.weight).unwrap_or_else(|_| {
-                tell(format!("its weight {} becomes {}", real.weight, u16::MAX));
+                tell(format!("its weight {} is reduced to the maximum of {}", real.weight, u16::MAX));
                 u16::MAX
             }),
             u_threshold: real.u_threshold,
@@ -65,10 +65,10 @@ pub(super) fn backends(
             check,
         };
         if real.l_threshold > real.u_threshold {
-            tell(format!("its lower threshold {} is above the upper one", real.l_threshold));
+            tell(format!("its lower threshold {} is reduced to the upper threshold", real.l_threshold));
         }
         if !known.insert((server.address, server.port)) {
-            tell("it is there twice".into());
+            tell("listed twice; only the first entry is used".into());
             continue;
         }
         servers.push(server);
@@ -76,21 +76,26 @@ pub(super) fn backends(
     let scheduler = directors_among(&mut servers, hosts, service, method, lost);
     let mut tell = |what: String| lost.push(Note::new(service.line, what));
     if servers.is_empty() {
-        tell("the virtual service: it has no real server that could be carried over".into());
+        tell("this virtual service is skipped, because none of its real servers can be imported".into());
         return None;
     }
     if servers.len() > MAX_SERVERS {
-        tell(format!("the real servers from the {MAX_SERVERS}th on: a service has no more"));
+        tell(format!(
+            "only the first {MAX_SERVERS} real servers are imported, which is the limit for a service"
+        ));
         servers.truncate(MAX_SERVERS);
     }
     if servers.iter().all(|server| server.weight == 0) {
-        tell("the weights: all are 0, so nobody is served; they become 1".into());
+        tell("all real servers have weight 0, which onemac does not allow. They get weight 1 and will receive clients".into());
         servers.iter_mut().for_each(|server| server.weight = 1);
     }
     let flags = flags(service, method, &mut tell);
     let persistence = service.persistence.map(|persistence| {
         if persistence > PERSISTENCE_MAX {
-            tell(format!("the persistence of {} s becomes 24 hours", persistence.as_secs()));
+            tell(format!(
+                "the persistence timeout of {} s is reduced to the maximum of 24 hours",
+                persistence.as_secs()
+            ));
         }
         persistence.clamp(Duration::from_secs(1), PERSISTENCE_MAX)
     });
@@ -146,8 +151,8 @@ fn directors_among(
         for server in &of_hosts {
             let ServerAddress::Ip(ip) = server.address else { continue };
             let what = format_args!(
-                "the real server {ip}: it forwards too, and the others do not serve: use the scheduler wrr and the method DR, or \
-                 let all of them serve"
+                "real server {ip}: skipped, because it is also a director while other directors are not real servers. Use the \
+                 scheduler wrr with the method DR, or list all directors as real servers"
             );
             lost.push(Note::new(service.line, what));
         }
@@ -202,11 +207,14 @@ fn flags(service: &Virtual, method: Method, tell: &mut impl FnMut(String)) -> Ve
     flags.retain(|flag| {
         let of_a_hash = ["sh-", "mh-"].iter().any(|start| flag.as_str().starts_with(start));
         if of_a_hash && !hashes {
-            tell(format!("the flag {flag}: it means nothing to the scheduler {}", service.scheduler));
+            tell(format!(
+                "the flag {flag} has no effect with the scheduler {} and is dropped",
+                service.scheduler
+            ));
         }
         let forgets_answers = *flag == Flag::Ops && method == Method::Nat;
         if forgets_answers {
-            tell("the flag ops: with NAT no client gets an answer".into());
+            tell("the flag ops is dropped: with NAT, replies would not reach the clients".into());
         }
         (hashes || !of_a_hash) && !forgets_answers
     });
@@ -222,7 +230,7 @@ fn netmask(service: &Virtual, tell: &mut impl FnMut(String)) -> Option<Netmask> 
         Target::Mark { ipv6, .. } => ipv6,
     };
     if ipv6 != matches!(mask, Netmask::V6(_)) {
-        tell("the netmask of persistence: it is of the other family than the virtual service".into());
+        tell("the persistence netmask is skipped, because its IP version differs from that of the virtual service".into());
         return None;
     }
     Some(mask)
@@ -242,7 +250,9 @@ fn quorum(service: &Virtual, servers: &[Server]) -> Quorum {
 fn sorry(service: &Virtual, method: Method, vips: &[IpAddr], tell: &mut impl FnMut(String)) -> Option<Sorry> {
     let (address, port) = service.sorry?;
     if !same_family(service, address, vips) {
-        tell(format!("the sorry server {address}: it is of the other family than the virtual service"));
+        tell(format!(
+            "the sorry server {address} is skipped, because its IP version differs from that of the virtual service"
+        ));
         return None;
     }
     let own = RealServer::new(service.line, address, port, method);
@@ -251,7 +261,7 @@ fn sorry(service: &Virtual, method: Method, vips: &[IpAddr], tell: &mut impl FnM
             Some(Sorry { address, port: self::port(service, &own).filter(|_| method == Method::Nat) })
         }
         Err(fault) => {
-            tell(format!("the sorry server {address}: it is {fault}"));
+            tell(format!("the sorry server {address} is skipped, because it is {fault}"));
             None
         }
     }

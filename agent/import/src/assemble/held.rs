@@ -1,29 +1,26 @@
-//! Addresses without virtual servers: one host at a time has them, as with VRRP, since servers behind them may rely on that.
+//! Active/standby services. As with VRRP, one host at a time serves a VIP that is not load balanced, because the software
+//! behind it may depend on that.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_definition::{AllFailed, Mode, PortRange, Protocol, Service, ServiceHost};
+use onemac_definition::{Backends, Mode, PortRange, Protocol, Service, ServiceHost, Track};
 
 use super::reach::Taken;
 use super::text::Host;
 use super::{Built, Holding};
 use crate::notes::Note;
 
-/// The holdings with those of their addresses that are shared, each address once. The holdings of a group become one.
+/// Reduces the holdings to the addresses in `vips`, each address once, and merges the holdings of a sync group.
 pub(super) fn together(holdings: Vec<Holding>, vips: &[IpAddr], lost: &mut Vec<Note>) -> Vec<Holding> {
     let mut joined: Vec<Holding> = Vec::new();
     let mut known = HashSet::new();
     for mut holding in holdings {
         holding.addresses.retain(|address| vips.contains(address));
-        let twice: Vec<IpAddr> =
-            holding.addresses.extract_if(.., |address| !known.insert(*address)).collect();
-        for address in twice {
-            lost.push(Note::new(
-                holding.line,
-                format_args!("the address {address} is there twice: its first place holds"),
-            ));
+        for address in holding.addresses.extract_if(.., |address| !known.insert(*address)) {
+            let what = format_args!("the VIP {address} is listed twice; only the first entry is used");
+            lost.push(Note::new(holding.line, what));
         }
         match joined.iter_mut().find(|first| first.group.is_some() && first.group == holding.group) {
             Some(first) => first.addresses.extend(holding.addresses),
@@ -34,81 +31,123 @@ pub(super) fn together(holdings: Vec<Holding>, vips: &[IpAddr], lost: &mut Vec<N
     joined
 }
 
-/// Gives the holding's check to the services that forward at its addresses: it says whether a director is fit.
-pub(super) fn judge_directors(holding: &Holding, vips: &[IpAddr], built: &mut [Built], lost: &mut Vec<Note>) {
+/// Turns a virtual server whose real server is always the VRRP master into an active/standby service.
+pub(super) fn serve_on_master(
+    holding: &Holding,
+    hosts: &[Host],
+    (line, service): &mut Built,
+    lost: &mut Vec<Note>,
+) {
+    let Service { mode, hosts, preempt, preempt_delay, .. } = held(holding, hosts);
+    (service.mode, service.hosts, service.preempt) = (mode, hosts, preempt);
+    if service.backends.as_ref().is_some_and(|backends| backends.check.is_some()) {
+        let what = "each node is its own only real server. When its check fails, keepalived keeps the VIP there and clients get \
+                    no reply, unless a `notify_down` script stops it. onemac fails over to the next host instead. If you do not \
+                    want that, remove the service's check";
+        lost.push(Note::new(*line, what));
+    }
+    // Forwarding to the host itself only matters if it changes the port or has a fallback.
+    let is_plain = |backends: &mut Backends| {
+        backends.sorry.is_none() && backends.servers.iter().all(|server| server.port.is_none())
+    };
+    if let Some(backends) = service.backends.take_if(is_plain) {
+        service.check = backends.check;
+    }
+    service.cut_connections =
+        service.backends.is_none() && (service.check.is_some() || holding.check.is_some());
+    if service.backends.is_none() && service.check.is_none() {
+        (service.check, service.all_failed) = (holding.check.clone(), holding.all_failed);
+        service.preempt_delay = preempt_delay;
+    } else if preempt_delay.is_some() {
+        let what = format_args!(
+            "`preempt_delay` cannot be combined with the real server settings of the service {}, so the preferred host takes \
+             over again at once. Set `preempt: false` to fail back by hand",
+            service.name
+        );
+        lost.push(Note::new(holding.line, what));
+    }
+}
+
+/// Gives the holding's check to the virtual servers on its VIPs, where it decides whether a host may act as director.
+pub(super) fn check_directors(holding: &Holding, vips: &[IpAddr], built: &mut [Built], lost: &mut Vec<Note>) {
     let Some(check) = &holding.check else { return };
     for (_, service) in built {
-        let own = if service.vips.is_empty() { vips } else { &service.vips };
-        let held = own.iter().filter(|vip| holding.addresses.contains(vip)).count();
-        let why = if held == 0 || service.check.as_ref() == Some(check) {
+        let why = if !holding.covers(service, vips) || service.check.as_ref() == Some(check) {
             continue;
         } else if service.check.is_some() {
-            "it has the script of another instance as its `check`; let that command try both"
+            "the service already has a `check`. Combine both tests in one command"
         } else if service.backends.as_ref().is_none_or(|backends| backends.check.is_none()) {
-            "its `check` judges directors only beside a `backends.check`; write both"
+            "a `check` only applies to the directors if the service also has a `backends.check`. Add both"
         } else if service.all_failed != holding.all_failed {
-            "one `all_failed` holds for its directors and its servers; choose it, and write the script as its `check`"
+            "the directors and the real servers would need different `all_failed` settings. Choose one, and add the script as \
+             the service's `check`"
         } else {
             service.check = Some(check.clone());
             continue;
         };
-        lost.push(Note::new(
-            holding.line,
-            format_args!("`track_script` for the service {}: {why}", service.name),
-        ));
+        let what = format_args!(
+            "`track_script` or `track_interface` does not apply to the service {}: {why}",
+            service.name
+        );
+        lost.push(Note::new(holding.line, what));
     }
 }
 
-/// The service `default` for all addresses, with a further service for each holding if these prefer different hosts.
+/// The services for VIPs without virtual servers: one if all holdings follow the same rules, otherwise one for each.
 pub(super) fn services(
     holdings: &[Holding],
     hosts: &[Host],
     taken: &mut Taken,
-    placeholders: &mut Vec<Note>,
+    is_router: bool,
+    lost: &mut Vec<Note>,
 ) -> Vec<Built> {
     let Some(first) = holdings.first() else { return Vec::new() };
-    let rules = |of: &Holding| (of.is_first, of.preempt, of.delay, of.check.clone(), of.all_failed);
-    let mut built = Vec::new();
+    let rules = |of: &Holding| (of.order.clone(), of.preempt, of.delay, of.check.clone(), of.all_failed);
     let mut named = |holding: &Holding, vips: Vec<IpAddr>| {
-        let ports = vec![PortRange { first: 1, last: u16::MAX }];
-        let protocols = vec![Protocol::Tcp, Protocol::Udp];
-        let (name, all_failed) = (taken.name(&holding.name), holding.all_failed);
-        (holding.line, Service { name, ports, protocols, vips, all_failed, ..held(holding, hosts) })
+        let service = Service {
+            name: taken.name(&holding.name),
+            ports: vec![PortRange { first: 1, last: u16::MAX }],
+            protocols: vec![Protocol::Tcp, Protocol::Udp],
+            vips,
+            all_failed: holding.all_failed,
+            // keepalived leaves no client on a node whose check has failed, such as a former database primary.
+            cut_connections: holding.check.is_some(),
+            ..held(holding, hosts)
+        };
+        (holding.line, service)
     };
-    if holdings.iter().any(|other| rules(other) != rules(first)) {
+    let mut built = Vec::new();
+    let default = if let Some(other) = holdings.iter().find(|other| rules(other) != rules(first)) {
         built.extend(holdings.iter().map(|holding| named(holding, holding.addresses.clone())));
-        // Remaining traffic is neither TCP nor UDP.
-        built.push((first.line, Service { mode: Mode::Single, ..Service::default() }));
-    } else if first.all_failed == AllFailed::Silent {
-        // The service `default` cannot be silent.
-        let service = named(first, holdings.iter().flat_map(|holding| holding.addresses.clone()).collect());
-        let follows = Some(service.1.name.clone());
-        built.extend([service, (first.line, Service { follows, ..Service::default() })]);
+        if is_router {
+            let what = format_args!(
+                "instance {}: all VIPs share one MAC address, so forwarded traffic cannot be divided by gateway address. It all \
+                 follows instance {}. To let every host forward, give the service `default` its own `check` instead of `follows`",
+                other.name, first.name
+            );
+            lost.push(Note::new(other.line, what));
+            Service { follows: Some(built[0].1.name.clone()), ..Service::default() }
+        } else {
+            // What remains is neither TCP nor UDP.
+            Service { mode: Mode::Single, ..Service::default() }
+        }
+    } else if first.check.is_some() {
+        // The service `default` can neither be silent nor cut connections.
+        built.push(named(first, holdings.iter().flat_map(|holding| holding.addresses.clone()).collect()));
+        Service { follows: Some(built[0].1.name.clone()), ..Service::default() }
     } else {
-        built.push((first.line, held(first, hosts)));
-    }
-    // With two hosts, an address that prefers this one determines the order, unless another one does so with another priority.
-    let preferred: HashSet<u8> = holdings.iter().filter(|h| h.is_first).map(|h| h.priority).collect();
-    if holdings.iter().any(|holding| holding.preempt) && (hosts.len() > 2 || preferred.len() != 1) {
-        placeholders.push(Note::general(
-            "`hosts` of the services: write them in the order of their priorities, which this file does not say of other hosts",
-        ));
-    }
-    placeholders.push(Note::general(
-        "`services`: one host at a time has an address, as with VRRP; remove `services` to have all hosts share them",
-    ));
+        held(first, hosts)
+    };
+    // A router's NAT rules need conntrack for UDP too.
+    built.push((first.line, if is_router { Service { track: Track::Sessions, ..default } } else { default }));
     built
 }
 
 fn held(holding: &Holding, hosts: &[Host]) -> Service {
-    let mut order: Vec<ServiceHost> =
-        hosts.iter().map(|host| ServiceHost { name: host.name.clone(), weight: None }).collect();
-    if !holding.is_first && !order.is_empty() {
-        order.rotate_left(1);
-    }
+    let order = holding.order.iter().filter_map(|index| hosts.get(*index));
     Service {
         mode: Mode::Single,
-        hosts: order,
+        hosts: order.map(|host| ServiceHost { name: host.name.clone(), weight: None }).collect(),
         preempt: holding.preempt,
         preempt_delay: holding.delay.map(|delay| delay.max(Duration::from_secs(1))),
         check: holding.check.clone(),

@@ -10,7 +10,7 @@ use crate::notes::{Faults, Note};
 pub(super) fn prove(definition: &mut Definition, lost: &mut Vec<Note>) -> Result<String, Faults> {
     loop {
         let yaml = definition.text();
-        let refused = match parse("the definition made of it", &yaml) {
+        let refused = match parse("the imported config", &yaml) {
             Ok(parsed) => match parsed.not_yet().into_iter().next() {
                 None => return Ok(yaml),
                 Some(without_effect) => {
@@ -36,6 +36,6 @@ pub(super) fn prove(definition: &mut Definition, lost: &mut Vec<Note>) -> Result
             lost.push(Note::general(why));
             return Err(Faults(std::mem::take(lost)));
         };
-        lost.push(Note { line, what: format!("{what}: {why}") });
+        lost.push(Note { line, what: format!("{what} had to be dropped: {why}") });
     }
 }

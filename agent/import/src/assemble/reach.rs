@@ -104,7 +104,7 @@ impl Taken {
                     vec![PortRange::one(port)]
                 };
                 if ranges.is_empty() || ranges.len() > MAX_PORTS {
-                    let what = "the service for all other ports: there are too many single ones between them";
+                    let what = "the service for all ports is skipped: the other services split it into too many port ranges";
                     lost.push(Note::new(line, what));
                     return None;
                 }
@@ -141,12 +141,12 @@ impl Taken {
         let port = known.or_else(|| self.stand_in_ports.pop()).unwrap_or(1);
         let what = match known {
             Some(port) => format!(
-                "`services`, {name}: {port} is the port of its real servers: write all ports and `protocols` that get the firewall mark {mark}; \
-                 onemac sets the mark itself"
+                "service {name}: port {port} was taken from its real servers. Enter all `ports` and `protocols` that get the firewall \
+                 mark {mark}; onemac sets the mark itself"
             ),
             None => format!(
-                "`services`, {name}: write the ports and `protocols` that get the firewall mark {mark} instead of {port}, and remove `mode: off`; \
-                 onemac sets the mark itself"
+                "service {name}: replace port {port} with the `ports` and `protocols` that get the firewall mark {mark}, and remove \
+                 `mode: off`; onemac sets the mark itself"
             ),
         };
         placeholders.push(Note::new(line, what));

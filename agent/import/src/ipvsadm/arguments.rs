@@ -123,7 +123,7 @@ impl Arguments {
                 continue;
             }
             let Some(mut cluster) = word.strip_prefix('-').filter(|cluster| !cluster.is_empty()) else {
-                return Err(format!("`{word}` is neither an option nor a value of one"));
+                return Err(format!("`{word}` is not an option or the value of an option"));
             };
             // `-at 192.0.2.1:80` is `-a -t 192.0.2.1:80`, and `-w2` is `-w 2`.
             while let Some(letter) = cluster.chars().next() {
@@ -140,7 +140,7 @@ impl Arguments {
         }
         match command {
             Some(command) => Ok(Arguments { command, words: behind, options }),
-            None => Err("there is no command in this line, such as -A or -a".into()),
+            None => Err("this line has no command, such as -A or -a".into()),
         }
     }
 
@@ -155,7 +155,7 @@ impl Arguments {
 
 fn set(command: &mut Option<Command>, found: Command) -> Result<(), String> {
     match command.replace(found) {
-        Some(_) => Err("there are two commands in this line".into()),
+        Some(_) => Err("this line has two commands".into()),
         None => Ok(()),
     }
 }

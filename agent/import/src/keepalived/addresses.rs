@@ -10,8 +10,7 @@ pub(super) fn addresses(text: &str) -> Result<Vec<IpAddr>, String> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);
     }
-    let wrong =
-        || format!("`{text}` is neither an address nor a range of them such as 192.0.2.1-10 or 192.0.2.8/29");
+    let wrong = || format!("`{text}` is not an IP address or a range such as 192.0.2.1-10 or 192.0.2.8/29");
     let (first, last) = if let Some((first, end)) = text.split_once('-') {
         let first: IpAddr = first.parse().map_err(|_| wrong())?;
         (first, last(first, end).ok_or_else(wrong)?)
@@ -23,7 +22,7 @@ pub(super) fn addresses(text: &str) -> Result<Vec<IpAddr>, String> {
         let free = all.checked_sub(length).filter(|_| length > 0).ok_or_else(wrong)?;
         let hosts = 1_u128.checked_shl(free).unwrap_or(0).wrapping_sub(1);
         if bits(first) & hosts != 0 {
-            return Err(format!("`{text}`: a range begins with the first address of its network"));
+            return Err(format!("`{text}`: a range in CIDR notation must start at its network address"));
         }
         (first, of_bits(first, bits(first) | hosts))
     };

@@ -7,7 +7,9 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use onemac_definition::{Bytes, Check, CheckKind, Keyword, Method, Rcode, RecordType, TlsOptions};
+use onemac_definition::{
+    Bytes, Check, CheckKind, ClientCertificate, Keyword, Method, Rcode, RecordType, TlsOptions,
+};
 
 use super::command::for_any_server;
 use super::syntax::Statement;
@@ -48,7 +50,8 @@ impl Reader<'_> {
             };
             if let Some((first, _)) = &found {
                 let what = format!(
-                    "{} of {}: a real server has one check, here {}; a command (`type: exec`) can try several things",
+                    "{} of {} is skipped: a real server can have only one check, here {}. To test several things, use a \
+                     script (`type: exec`)",
                     check.keyword(),
                     server.address,
                     first.keyword()
@@ -65,12 +68,22 @@ impl Reader<'_> {
         found.map(|(_, check)| check)
     }
 
+    /// Reads the `SSL` block. Its `ca` has no effect, because keepalived does not verify the server's certificate.
+    pub(super) fn ssl(&mut self, block: &Statement) {
+        let path = |keyword: &str| block.get(keyword)?.value().map(Into::into);
+        self.client_certificate =
+            path("certificate").map(|cert| ClientCertificate { cert, key: path("key") });
+        if let Some(password) = block.get("password") {
+            self.lost(password, "encrypted private keys are not supported. Decrypt the key with `openssl pkey`, and update `client_key`");
+        }
+    }
+
     /// The port that a check connects to; `None`: the file has none.
     fn port(&mut self, check: &Statement, server: &RealServer) -> Option<u16> {
         // Older files have a `host` block for the address and port of SMTP_CHECK.
         let host = check.all("host").next();
         for more in check.all("host").skip(1) {
-            self.lost(more, "another `host` of SMTP_CHECK: a check asks one");
+            self.lost(more, "this `host` of SMTP_CHECK is skipped: a check connects to only one host");
         }
         if let Some(host) = host {
             self.review(&["connection", "check"], host);
@@ -87,8 +100,8 @@ impl Reader<'_> {
                 .map(|port| format!(" port {port}"))
                 .unwrap_or_default();
             let what = format!(
-                "the check asks {}{port}: here it asks the real server itself, {} at its own port; a command (`type: exec`) can ask \
-                 anybody",
+                "keepalived checks {}{port}, but onemac checks the real server itself, {}, on its own port. To check another \
+                 address, use a script (`type: exec`)",
                 other.value().unwrap_or_default(),
                 server.address
             );
@@ -110,7 +123,10 @@ impl Reader<'_> {
             let value =
                 statement.value().and_then(|text| text.parse::<f64>().ok()).filter(|value| *value >= 0.0);
             let wrong = || {
-                format!("`{}`: it is no number of seconds, so {default} s hold", statement.words.join(" "))
+                format!(
+                    "`{}`: expected a number of seconds; {default} s is used instead",
+                    statement.words.join(" ")
+                )
             };
             self.read(statement, value.ok_or_else(wrong)).unwrap_or(default)
         };
@@ -154,7 +170,7 @@ impl Reader<'_> {
                 let mut bytes = |keyword: &str| {
                     let statement = check.get(keyword)?;
                     let text = statement.words[1..].join(" ");
-                    let wrong = || format!("`{keyword} {text}`: these are no hexadecimal digits");
+                    let wrong = || format!("`{keyword} {text}`: expected hexadecimal digits");
                     self.read(statement, Bytes::parse(&text).ok_or_else(wrong))
                 };
                 CheckKind::Udp { send: bytes("payload").unwrap_or_default(), reply: bytes("require_reply") }
@@ -166,7 +182,7 @@ impl Reader<'_> {
                 else {
                     self.lost(
                         check,
-                        format_args!("DNS_CHECK: no check asks for records of the type {asked}"),
+                        format_args!("DNS_CHECK is skipped: the record type {asked} is not supported"),
                     );
                     return None;
                 };
@@ -178,8 +194,8 @@ impl Reader<'_> {
                 let command = self.command(path, path.value().unwrap_or_default(), "MISC_CHECK")?;
                 let mut command = for_any_server(command, &server.address.to_string());
                 if let Some(dynamic) = check.get("misc_dynamic") {
-                    let what = "`misc_dynamic`: a server is well with every exit status but 1, as there, and keeps its weight; a command \
-                                can say how much of it the server wants (`feedback: true`)";
+                    let what = "`misc_dynamic`: every exit code except 1 still counts as healthy, but it no longer sets the weight. \
+                                For dynamic weights, use `feedback: true`";
                     self.lost(dynamic, what);
                     let wrapper = "\"$@\"; [ $? -ne 1 ]";
                     command = ["/bin/sh", "-c", wrapper, "sh"]
@@ -198,12 +214,15 @@ impl Reader<'_> {
         let mut urls = check.all("url").filter(|url| url.get("path").is_some());
         let Some(url) = urls.next() else {
             // keepalived checks nothing in this case.
-            self.lost(check, format_args!("{}: it has no `url` with a `path`", check.keyword()));
+            self.lost(
+                check,
+                format_args!("{} is skipped, because it has no `url` with a `path`", check.keyword()),
+            );
             return None;
         };
         for more in urls {
             let path = more.get("path").and_then(Statement::value).unwrap_or("/");
-            self.lost(more, format_args!("the url {path}: a check asks for one"));
+            self.lost(more, format_args!("the url {path} is skipped: a check requests only one URL"));
         }
         self.review(&["url"], url);
         // Several lines add up.
@@ -224,7 +243,12 @@ impl Reader<'_> {
         if let (Some(named), Some(sni), Some(statement)) = (&named, &sni, check.get("sni_name"))
             && named != sni
         {
-            self.lost(statement, format_args!("`sni_name {sni}`: a check asks for one name, here {named}"));
+            self.lost(
+                statement,
+                format_args!(
+                    "`sni_name {sni}`: a check uses one name for both SNI and the Host header, here {named}"
+                ),
+            );
         }
         let host = named.or(sni);
         let path = url.get("path").and_then(Statement::value).unwrap_or("/").to_owned();
@@ -233,12 +257,17 @@ impl Reader<'_> {
             let text = statement.value().unwrap_or_default();
             let is_plain = !text.is_empty() && !text.contains(|c| ".*+?()[]{}|^$\\".contains(c));
             if !is_plain {
-                self.lost(statement, format_args!("`regex {text}`: `body` takes a text, not a pattern"));
+                self.lost(statement, format_args!("`regex {text}`: regular expressions are not supported. Set `body` to a literal string instead"));
             }
             is_plain.then(|| text.to_owned())
         });
         // keepalived does not verify certificates.
-        let tls = TlsOptions { name: host.clone(), verify: false, ..TlsOptions::default() };
+        let tls = TlsOptions {
+            name: host.clone(),
+            verify: false,
+            client: self.client_certificate.clone(),
+            ..TlsOptions::default()
+        };
         let tls = (check.keyword() == "SSL_GET").then_some(tls);
         let digest = url.get("digest").and_then(|statement| {
             let text = statement.value().unwrap_or_default().to_ascii_lowercase();
@@ -262,7 +291,7 @@ fn status(text: &str) -> Result<RangeInclusive<u16>, String> {
         (Ok(first), Ok(last)) if (100..=599).contains(&first) && (first..=599).contains(&last) => {
             Ok(first..=last)
         }
-        _ => Err(format!("`status_code`: `{text}` is neither a status nor a range of them: it is left out")),
+        _ => Err(format!("`status_code`: `{text}` is not an HTTP status code or range and is skipped")),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::Reader;
 use super::syntax::Statement;
-use crate::notes::Note;
+
 use crate::words::words;
 
 /// Program that finds others by name: a definition needs a path.
@@ -14,15 +14,33 @@ impl Reader<'_> {
     /// The words of the command behind a keyword. `owner` names its block in notes.
     pub(super) fn command(&mut self, statement: &Statement, text: &str, owner: &str) -> Option<Vec<String>> {
         let words = self.read(statement, command(text).map_err(|what| format!("{owner}: {what}")))?;
+        if let Some(directory) = hidden_directory(text) {
+            let what = format_args!(
+                "{owner} uses {directory}, which onemac's systemd unit hides from health checks. Move the script and the files \
+                 that it reads elsewhere, such as /usr/local/bin and /run, and update `command`"
+            );
+            self.lost(statement, what);
+        }
         if !needs_shell(text) {
             return Some(words);
         }
         let what = format!(
-            "`command`: `{text}` is written for a shell, and one runs it here; keepalived 2 starts none, so try whether it works"
+            "`{text}` uses shell syntax. keepalived 2 runs commands without a shell, but the imported check runs it in bash, so its \
+             result may differ. Test the command before you start the agent"
         );
-        self.ask_once(Note::new(statement.line, what));
+        self.lost(statement, what);
         Some(vec![SHELL.into(), "-c".into(), text.into()])
     }
+}
+
+/// The first directory in a command that `ProtectHome` or `PrivateTmp` replaces.
+fn hidden_directory(text: &str) -> Option<&'static str> {
+    let mut paths = text.split(|c: char| c.is_whitespace() || "'\"=<>".contains(c));
+    paths.find_map(|path| {
+        ["/root", "/home", "/tmp", "/var/tmp"]
+            .into_iter()
+            .find(|hidden| std::path::Path::new(path).starts_with(hidden))
+    })
 }
 
 /// Whether a command has pipes, lists, redirections or substitutions outside quotes.
@@ -49,7 +67,7 @@ fn needs_shell(text: &str) -> bool {
 fn command(text: &str) -> Result<Vec<String>, String> {
     let mut words = words(text).map_err(|what| format!("`{text}`: {what}"))?;
     match words.first() {
-        None => return Err("it names no command".into()),
+        None => return Err("the command is empty".into()),
         Some(program) if program.starts_with('/') => {}
         Some(_) => words.insert(0, BY_NAME.to_owned()),
     }

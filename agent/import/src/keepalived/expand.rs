@@ -2,8 +2,10 @@
 //! with repetitions written out.
 //!
 //! `$NAME=VALUE` defines `$NAME` and `${NAME}` for the lines that follow; a value continues after a `\` at the end of a line.
-//! A line that begins with `@HOST` holds on that host only, one with `@^HOST` on all others. `~SEQ(NAME, FIRST, STEP, LAST)`
+//! A line that begins with `@HOST` applies only to that host, and one with `@^HOST` to all others. `~SEQ(NAME, FIRST, STEP, LAST)`
 //! and `~LST(NAME, VALUE, …)` repeat the rest of their line.
+
+use std::collections::HashSet;
 
 use crate::notes::Note;
 
@@ -12,8 +14,7 @@ use crate::notes::Note;
 pub(super) struct Line {
     /// Its line number in the file, from 1.
     pub(super) number: usize,
-    /// The host on which the line holds, as written behind `@`.
-    pub(super) only_on: Option<String>,
+
     pub(super) text: String,
 }
 
@@ -27,30 +28,40 @@ const PREDEFINED: [&str; 4] = ["${_PWD}", "${_INSTANCE}", "${_RANDOM", "${_ENV"]
 /// A defined name with its value.
 struct Definition {
     name: String,
-    only_on: Option<String>,
     lines: Vec<String>,
 }
 
-/// The expanded lines of a file. Unreadable lines are left out, with a note.
-pub(super) fn expand(text: &str, notes: &mut Vec<Note>) -> Vec<Line> {
+/// The hosts that the conditions of a file name, in order of appearance.
+pub(super) fn hosts(text: &str) -> Vec<String> {
+    let mut seen = HashSet::new();
+    let names = text
+        .lines()
+        .filter_map(|line| Some(condition(&uncommented(line))?.0.trim_start_matches('^').to_owned()));
+    names.filter(|name| !name.is_empty() && seen.insert(name.clone())).collect()
+}
+
+/// The expanded lines of a file on `host`, with `offset` added to their numbers. Invalid lines are skipped, with a note.
+pub(super) fn expand(text: &str, offset: usize, host: Option<&str>, notes: &mut Vec<Note>) -> Vec<Line> {
     let mut defined = vec![fixed("_HASH", "#"), fixed("_BANG", "!")];
     let mut out = Vec::new();
-    let mut source = text.lines().enumerate().map(|(index, line)| (index + 1, uncommented(line)));
+    let mut source = text.lines().enumerate().map(|(index, line)| (offset + index + 1, uncommented(line)));
     while let Some((number, text)) = source.next() {
         // A stack: the next line is the last element.
-        let mut waiting = vec![Line { number, only_on: None, text }];
+        let mut waiting = vec![Line { number, text }];
         let mut made = 0;
         while let Some(line) = waiting.pop() {
             made += 1;
             if made > LINES_MAX || line.text.len() > LENGTH_MAX {
                 notes.push(Note::new(
                     number,
-                    "the definitions in this line refer to each other without end: write out what they stand for",
+                    "the parameters in this line expand without end. Replace them with their values",
                 ));
                 break;
             }
-            let line = conditioned(line);
-            if let Some((name, first)) = definition(&line.text) {
+            if let Some((name, rest)) = condition(&line.text) {
+                let applies = name.strip_prefix('^').map_or(host == Some(name), |name| host != Some(name));
+                waiting.extend(applies.then(|| Line { number, text: rest.to_owned() }));
+            } else if let Some((name, first)) = definition(&line.text) {
                 let mut lines = vec![first.to_owned()];
                 while let Some(begun) = lines.last().and_then(|last| last.strip_suffix('\\')) {
                     let begun = begun.trim_end().to_owned();
@@ -59,14 +70,17 @@ pub(super) fn expand(text: &str, notes: &mut Vec<Note>) -> Vec<Line> {
                     let Some((_, next)) = source.next() else { break };
                     lines.push(next);
                 }
-                defined.retain(|known| known.name != name || known.only_on != line.only_on);
-                defined.push(Definition { name: name.to_owned(), only_on: line.only_on.clone(), lines });
+                defined.retain(|known| known.name != name);
+                defined.push(Definition { name: name.to_owned(), lines });
             } else if line.text.starts_with("~SEQ") || line.text.starts_with("~LST") {
                 match repeated(&line) {
                     Some(lines) => waiting.extend(lines.into_iter().rev()),
                     None => notes.push(Note::new(
                         number,
-                        format_args!("`{}`: this repetition cannot be read: write out its lines", line.text),
+                        format_args!(
+                            "`{}`: cannot parse this repetition. Write out its lines instead",
+                            line.text
+                        ),
                     )),
                 }
             } else if let Some(lines) = replaced(&line, &defined) {
@@ -74,7 +88,7 @@ pub(super) fn expand(text: &str, notes: &mut Vec<Note>) -> Vec<Line> {
             } else if !line.text.is_empty() {
                 if let Some(name) = PREDEFINED.iter().find(|name| line.text.contains(**name)) {
                     let name = name.trim_start_matches("${").trim_end_matches('}');
-                    let what = "only the machine itself knows what it stands for: write that out";
+                    let what = "its value is only known on the running node. Replace it with that value";
                     notes.push(Note::new(number, format_args!("`${name}`: {what}")));
                 }
                 out.push(line);
@@ -85,7 +99,7 @@ pub(super) fn expand(text: &str, notes: &mut Vec<Note>) -> Vec<Line> {
 }
 
 fn fixed(name: &str, value: &str) -> Definition {
-    Definition { name: name.to_owned(), only_on: None, lines: vec![value.to_owned()] }
+    Definition { name: name.to_owned(), lines: vec![value.to_owned()] }
 }
 
 /// The line without its comment, which begins with `#` or `!` outside of double quotes, and without surrounding blanks.
@@ -112,13 +126,10 @@ fn uncommented(line: &str) -> String {
     out.trim_end().to_owned()
 }
 
-/// Moves a leading `@HOST` from the text into `only_on`.
-fn conditioned(mut line: Line) -> Line {
-    if let Some(rest) = line.text.strip_prefix('@') {
-        let (host, rest) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
-        (line.only_on, line.text) = (Some(host.to_owned()), rest.trim_start().to_owned());
-    }
-    line
+/// Splits `@HOST REST` into the host and the rest.
+fn condition(line: &str) -> Option<(&str, &str)> {
+    let (host, rest) = line.strip_prefix('@')?.split_once(char::is_whitespace)?;
+    Some((host, rest.trim_start()))
 }
 
 fn definition(line: &str) -> Option<(&str, &str)> {
@@ -146,28 +157,18 @@ fn replaced(line: &Line, defined: &[Definition]) -> Option<Vec<Line>> {
                 (name, at + name.len() + 1)
             }
         };
-        let all = || defined.iter().filter(|known| known.name == name);
+        let Some(known) = defined.iter().find(|known| known.name == name) else { continue };
         let (before, after) = (&line.text[..at], line.text.get(end..).unwrap_or_default());
-        let with = |known: &Definition, only_on: &Option<String>| -> Vec<Line> {
-            let last = known.lines.len().saturating_sub(1);
-            let text = |(index, value): (usize, &String)| {
-                let before = if index == 0 { before } else { "" };
-                format!("{before}{value}{}", if index == last { after } else { "" })
-            };
-            let line = |text| Line { number: line.number, only_on: only_on.clone(), text };
-            if known.lines.is_empty() {
-                return vec![line(format!("{before}{after}"))];
-            }
-            known.lines.iter().enumerate().map(text).map(line).collect()
+        let last = known.lines.len().saturating_sub(1);
+        let text = |(index, value): (usize, &String)| {
+            let before = if index == 0 { before } else { "" };
+            format!("{before}{value}{}", if index == last { after } else { "" })
         };
-        let here = all().find(|known| known.only_on.is_some() && known.only_on == line.only_on);
-        if let Some(known) = here.or_else(|| all().find(|known| known.only_on.is_none())) {
-            return Some(with(known, &line.only_on));
+        let line = |text| Line { number: line.number, text };
+        if known.lines.is_empty() {
+            return Some(vec![line(format!("{before}{after}"))]);
         }
-        // The name has another value on each host, so the line does too.
-        if line.only_on.is_none() && !line.text.contains(['{', '}']) && all().next().is_some() {
-            return Some(all().flat_map(|known| with(known, &known.only_on)).collect());
-        }
+        return Some(known.lines.iter().enumerate().map(text).map(line).collect());
     }
     None
 }
@@ -177,7 +178,7 @@ fn repeated(line: &Line) -> Option<Vec<Line>> {
     let (kind, rest) = line.text.split_once('(')?;
     let (inner, rest) = rest.split_once(')')?;
     let mut lines = Vec::new();
-    let mut push = |text| lines.push(Line { text, ..line.clone() });
+    let mut push = |text| lines.push(Line { number: line.number, text });
     if kind.trim_end() == "~LST" {
         let groups = groups(inner);
         let (names, values) = groups.split_first()?;
@@ -240,20 +241,12 @@ fn groups(text: &str) -> Vec<Vec<&str>> {
 mod tests {
     use super::*;
 
-    /// Each expanded line with its number, and the host on which it holds.
+    /// Each expanded line with its number, as the host `main` sees it.
     fn lines(text: &str) -> Vec<String> {
         let mut notes = Vec::new();
-        let lines = expand(text, &mut notes);
+        let lines = expand(text, 0, Some("main"), &mut notes);
         assert_eq!(notes, []);
-        let shown = |line: Line| {
-            format!(
-                "{}{}:{}",
-                line.number,
-                line.only_on.map(|on| format!("@{on}")).unwrap_or_default(),
-                line.text
-            )
-        };
-        lines.into_iter().map(shown).collect()
+        lines.into_iter().map(|line| format!("{}:{}", line.number, line.text)).collect()
     }
 
     #[test]
@@ -264,13 +257,14 @@ mod tests {
     #[test]
     fn names_stand_for_their_values_of_that_moment() {
         let text = "$NET=10.2.${SUB}\n$SUB=0\n${NET}.1 $SUB\n$SUB=7\n@main x ${NET}.1 $SUBX $UNKNOWN\n";
-        assert_eq!(lines(text), ["3:10.2.0.1 0", "5@main:x 10.2.7.1 $SUBX $UNKNOWN"]);
+        assert_eq!(lines(text), ["3:10.2.0.1 0", "5:x 10.2.7.1 $SUBX $UNKNOWN"]);
     }
 
     #[test]
-    fn a_name_with_a_value_for_each_host_makes_a_line_for_each() {
-        let text = "@a $IP=1\n@b $IP=2\nsrc $IP\n@b x $IP\n";
-        assert_eq!(lines(text), ["3@a:src 1", "3@b:src 2", "4@b:x 2"]);
+    fn conditions_select_lines_and_definitions() {
+        let text = "@main $IP=1\n@b $IP=2\nsrc $IP\n@b x $IP\n@^b y\n@^main z\n# @c w\n";
+        assert_eq!(lines(text), ["3:src 1", "5:y"]);
+        assert_eq!(hosts(text), ["main", "b"]);
     }
 
     #[test]
@@ -302,7 +296,7 @@ mod tests {
             ("x ${_PWD}/a\n", "`$_PWD`"),
         ] {
             let mut notes = Vec::new();
-            expand(text, &mut notes);
+            expand(text, 0, None, &mut notes);
             assert!(notes.len() == 1 && notes[0].what.contains(word), "{text}: {notes:?}");
         }
     }

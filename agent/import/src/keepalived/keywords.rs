@@ -9,24 +9,25 @@ pub(super) enum Use {
     /// The reader of its block converts it, or adds a note.
     Read,
     /// No counterpart: the note says what happens instead, and what to do.
-    Told(&'static str),
+    Unsupported(&'static str),
     /// Ignored: it makes no difference to clients.
-    Nothing,
+    Irrelevant,
 }
-use Use::{Nothing, Read, Told};
+use Use::{Irrelevant, Read, Unsupported};
 
-const EVENTS: &str = "`on_event` runs a command for each event";
-const WATCHED: &str =
-    "a service has one thing that decides whether a host may serve it, its `check`: try this there, too";
+const EVENTS: &str = "not supported. Use `on_event`, which runs a command for every cluster event";
+const ROLE_HOOKS: &str = "onemac has no hooks for role changes, so this script will not run. If it starts or stops a service, run \
+                          that service on every host instead. For alerts, use `on_event`";
+const WATCHED: &str = "not supported, so it will not cause a failover. Add an equivalent test to the service's `check`: \
+                       a command (`type: exec`) such as `pgrep -x NAME`";
 const NETWORK: &str =
-    "every host has its addresses, routes and rules all the time: write them into its network configuration";
-const LEAVES: &str =
-    "a check leaves by the address and device that the kernel chooses: let the server accept it from there";
-const NO_CHECK: &str =
-    "there is no check of this kind: write one of another kind, or a command (`type: exec`)";
-pub(super) const ACCEPTS: &str =
-    "the hosts answer at the shared addresses: close their ports by the hosts' firewall";
-const BODY: &str = "the answer's status decides; `body` may name a text that it must hold";
+    "onemac does not manage other addresses, routes or rules. Add them to every host's network configuration";
+const LEAVES: &str = "not supported: the kernel chooses the source of a health check. Make sure that the real server accepts checks \
+                      from the hosts' own addresses";
+const NO_CHECK: &str = "this type of check is not supported. Use another type, or a script (`type: exec`)";
+pub(super) const ACCEPTS: &str = "onemac accepts traffic to the VIPs. To block it, use the hosts' firewall";
+const BODY: &str =
+    "not supported. A check can test the status code, and require a literal string with `body`";
 
 /// Block, treatment, and the keywords.
 const TABLE: &[(&str, Use, &str)] = &[
@@ -36,138 +37,165 @@ const TABLE: &[(&str, Use, &str)] = &[
         "global_defs vrrp_instance vrrp_sync_group virtual_server virtual_server_group vrrp_script",
     ),
     // The statements that refer to these get the notes.
-    ("top", Nothing, "vrrp_track_process vrrp_track_file track_file bfd_instance track_group"),
-    ("top", Nothing, "garp_group linkbeat_interfaces linkbeat_use_polling interface_up_down_delays"),
-    ("top", Nothing, "instance use_pid_dir child_wait_time namespace_with_ipsets"),
-    ("top", Told(NETWORK), "static_ipaddress static_routes static_rules"),
+    ("top", Irrelevant, "vrrp_track_process vrrp_track_file track_file bfd_instance track_group"),
+    ("top", Irrelevant, "garp_group linkbeat_interfaces linkbeat_use_polling interface_up_down_delays"),
+    ("top", Irrelevant, "instance use_pid_dir child_wait_time namespace_with_ipsets"),
+    ("top", Unsupported(NETWORK), "static_ipaddress static_routes static_rules"),
     (
         "top",
-        Told("start the agent in the network namespace (`ip netns exec`)"),
+        Unsupported(
+            "start the agent in that namespace instead (`ip netns exec`, or `NetworkNamespacePath=` in its unit)",
+        ),
         "net_namespace net_namespace_ipvs",
     ),
-    ("top", Told("a check shows the server no certificate of its own: let the server ask for none"), "SSL"),
+    ("top", Read, "SSL"),
     (
         "global_defs",
         Read,
         "lvs_sync_daemon lvs_timeouts script_user enable_script_security default_interface vrrp_strict",
     ),
-    ("global_defs", Told("`on_event` runs a command for each event, such as sendmail"), "notification_email"),
-    ("global_defs", Told(EVENTS), "notify_fifo notify_fifo_script vrrp_notify_fifo vrrp_notify_fifo_script"),
-    ("global_defs", Told(EVENTS), "lvs_notify_fifo lvs_notify_fifo_script"),
     (
         "global_defs",
-        Told("run it by systemd before and after the agent (`ExecStartPre`, `ExecStopPost`)"),
+        Unsupported("onemac does not send email. Use `on_event` to run a command that sends alerts"),
+        "notification_email",
+    ),
+    (
+        "global_defs",
+        Unsupported(EVENTS),
+        "notify_fifo notify_fifo_script vrrp_notify_fifo vrrp_notify_fifo_script",
+    ),
+    ("global_defs", Unsupported(EVENTS), "lvs_notify_fifo lvs_notify_fifo_script"),
+    (
+        "global_defs",
+        Unsupported("run this script from the systemd unit instead (`ExecStartPre=`, `ExecStopPost=`)"),
         "startup_script shutdown_script",
     ),
     // Process, sockets, logs and files of keepalived itself.
     (
         "global_defs",
-        Nothing,
+        Irrelevant,
         "process_names process_name vrrp_process_name checker_process_name lvs_process_name",
     ),
-    ("global_defs", Nothing, "bfd_process_name use_symlink_paths set_supplementary_groups router_id lvs_id"),
-    ("global_defs", Nothing, "startup_script_timeout shutdown_script_timeout max_auto_priority"),
     (
         "global_defs",
-        Nothing,
+        Irrelevant,
+        "bfd_process_name use_symlink_paths set_supplementary_groups router_id lvs_id",
+    ),
+    ("global_defs", Irrelevant, "startup_script_timeout shutdown_script_timeout max_auto_priority"),
+    (
+        "global_defs",
+        Irrelevant,
         "min_auto_priority_delay checker_log_all_failures dynamic_interfaces umask random_seed",
     ),
-    ("global_defs", Nothing, "reload_check_config reload_time_file reload_repeat reload_file include_check"),
     (
         "global_defs",
-        Nothing,
+        Irrelevant,
+        "reload_check_config reload_time_file reload_repeat reload_file include_check",
+    ),
+    (
+        "global_defs",
+        Irrelevant,
         "config_save_dir tmp_config_directory data_use_instance json_version iproute_usr_dir",
     ),
     (
         "global_defs",
-        Nothing,
+        Irrelevant,
         "iproute_etc_dir state_dump_file stats_dump_file json_dump_file state_file_location",
     ),
     (
         "global_defs",
-        Nothing,
+        Irrelevant,
         "stats_file_location json_file_location lvs_flush lvs_flush_on_stop lvs_flush_onstop",
     ),
     (
         "global_defs",
-        Nothing,
+        Irrelevant,
         "vrrp_priority vrrp_no_swap vrrp_rt_priority vrrp_cpu_affinity vrrp_rlimit_rttime",
     ),
-    ("global_defs", Nothing, "vrrp_rlimit_rtime checker_priority checker_no_swap checker_rt_priority"),
-    ("global_defs", Nothing, "checker_cpu_affinity checker_rlimit_rttime checker_rlimit_rtime bfd_priority"),
+    ("global_defs", Irrelevant, "vrrp_rlimit_rtime checker_priority checker_no_swap checker_rt_priority"),
     (
         "global_defs",
-        Nothing,
+        Irrelevant,
+        "checker_cpu_affinity checker_rlimit_rttime checker_rlimit_rtime bfd_priority",
+    ),
+    (
+        "global_defs",
+        Irrelevant,
         "bfd_no_swap bfd_rt_priority bfd_cpu_affinity bfd_rlimit_rttime bfd_rlimit_rtime",
     ),
     (
         "global_defs",
-        Nothing,
+        Irrelevant,
         "snmp_socket enable_traps enable_snmp_vrrp enable_snmp_keepalived enable_snmp_rfc",
     ),
     (
         "global_defs",
-        Nothing,
+        Irrelevant,
         "enable_snmp_rfcv2 enable_snmp_rfcv3 enable_snmp_checker snmp_vs_stats_update_interval",
     ),
     (
         "global_defs",
-        Nothing,
+        Irrelevant,
         "snmp_rs_stats_update_interval enable_dbus dbus_service_name dbus_no_interface_name",
     ),
     (
         "global_defs",
-        Nothing,
+        Irrelevant,
         "vrrp_netlink_cmd_rcv_bufs vrrp_netlink_cmd_rcv_bufs_force process_monitor_rcv_bufs",
     ),
-    ("global_defs", Nothing, "vrrp_netlink_monitor_rcv_bufs vrrp_netlink_monitor_rcv_bufs_force"),
-    ("global_defs", Nothing, "process_monitor_rcv_bufs_force lvs_netlink_cmd_rcv_bufs"),
-    ("global_defs", Nothing, "lvs_netlink_cmd_rcv_bufs_force lvs_netlink_monitor_rcv_bufs"),
+    ("global_defs", Irrelevant, "vrrp_netlink_monitor_rcv_bufs vrrp_netlink_monitor_rcv_bufs_force"),
+    ("global_defs", Irrelevant, "process_monitor_rcv_bufs_force lvs_netlink_cmd_rcv_bufs"),
+    ("global_defs", Irrelevant, "lvs_netlink_cmd_rcv_bufs_force lvs_netlink_monitor_rcv_bufs"),
     (
         "global_defs",
-        Nothing,
+        Irrelevant,
         "lvs_netlink_monitor_rcv_bufs_force vrrp_rx_bufs_policy vrrp_rx_bufs_multiplier",
     ),
     // Details of mails and pipes, which have notes of their own.
     (
         "global_defs",
-        Nothing,
+        Irrelevant,
         "notification_email_from smtp_server smtp_helo_name smtp_connect_timeout smtp_alert",
     ),
     (
         "global_defs",
-        Nothing,
+        Irrelevant,
         "smtp_alert_vrrp smtp_alert_checker no_email_faults no_checker_emails rs_init_notifies",
     ),
-    ("global_defs", Nothing, "vrrp_notify_priority_changes fifo_write_vrrp_states_on_reload"),
+    ("global_defs", Irrelevant, "vrrp_notify_priority_changes fifo_write_vrrp_states_on_reload"),
     // The election, and the announcement of the address.
-    ("global_defs", Nothing, "disable_local_igmp v3_checksum_as_v2 vrrp_mcast_group4 vrrp_mcast_group6"),
-    ("global_defs", Nothing, "vrrp_garp_master_delay vrrp_garp_master_repeat vrrp_garp_master_refresh"),
+    ("global_defs", Irrelevant, "disable_local_igmp v3_checksum_as_v2 vrrp_mcast_group4 vrrp_mcast_group6"),
+    ("global_defs", Irrelevant, "vrrp_garp_master_delay vrrp_garp_master_repeat vrrp_garp_master_refresh"),
     (
         "global_defs",
-        Nothing,
+        Irrelevant,
         "vrrp_garp_master_refresh_repeat vrrp_garp_lower_prio_delay vrrp_garp_lower_prio_repeat",
     ),
-    ("global_defs", Nothing, "vrrp_down_timer_adverts vrrp_garp_interval vrrp_gna_interval vrrp_min_garp"),
-    ("global_defs", Nothing, "vrrp_garp_extra_if vrrp_vmac_garp_intvl vrrp_lower_prio_no_advert"),
-    ("global_defs", Nothing, "vrrp_higher_prio_send_advert vrrp_version vrrp_check_unicast_src"),
-    ("global_defs", Nothing, "vrrp_skip_check_adv_addr vrrp_startup_delay vrrp_delay_after_boot"),
-    ("global_defs", Nothing, "log_unknown_vrids vrrp_owner_ignore_adverts vmac_prefix vmac_addr_prefix"),
+    ("global_defs", Irrelevant, "vrrp_down_timer_adverts vrrp_garp_interval vrrp_gna_interval vrrp_min_garp"),
+    ("global_defs", Irrelevant, "vrrp_garp_extra_if vrrp_vmac_garp_intvl vrrp_lower_prio_no_advert"),
+    ("global_defs", Irrelevant, "vrrp_higher_prio_send_advert vrrp_version vrrp_check_unicast_src"),
+    ("global_defs", Irrelevant, "vrrp_skip_check_adv_addr vrrp_startup_delay vrrp_delay_after_boot"),
+    ("global_defs", Irrelevant, "log_unknown_vrids vrrp_owner_ignore_adverts vmac_prefix vmac_addr_prefix"),
     // keepalived's own firewall rules, for the VRRP addresses and for marks that it sets itself.
     (
         "global_defs",
-        Nothing,
+        Irrelevant,
         "vrrp_iptables vrrp_ipsets nftables nftables_priority nftables_ifindex nftables_counters",
     ),
-    ("global_defs", Nothing, "nftables_ipvs nftables_ipvs_priority nftables_ipvs_start_fwmark"),
-    ("vrrp_sync_group", Nothing, "group global_tracking sync_group_tracking_weight notify_priority_changes"),
-    ("vrrp_sync_group", Read, "track_script track_interface"),
-    ("vrrp_sync_group", Told(WATCHED), "track_file track_process track_bfd"),
+    ("global_defs", Irrelevant, "nftables_ipvs nftables_ipvs_priority nftables_ipvs_start_fwmark"),
     (
         "vrrp_sync_group",
-        Told(EVENTS),
-        "notify notify_master notify_backup notify_fault notify_stop smtp_alert",
+        Irrelevant,
+        "group global_tracking sync_group_tracking_weight notify_priority_changes",
     ),
+    ("vrrp_sync_group", Read, "track_script track_interface"),
+    ("vrrp_sync_group", Unsupported(WATCHED), "track_file track_process track_bfd"),
+    (
+        "vrrp_sync_group",
+        Unsupported(ROLE_HOOKS),
+        "notify notify_master notify_backup notify_fault notify_stop",
+    ),
+    ("vrrp_sync_group", Unsupported(EVENTS), "smtp_alert"),
     (
         "vrrp_instance",
         Read,
@@ -175,32 +203,36 @@ const TABLE: &[(&str, Use, &str)] = &[
     ),
     ("vrrp_instance", Read, "mcast_src_ip unicast_peer nopreempt preempt_delay track_script track_interface"),
     ("vrrp_instance", Read, "virtual_router_id lvs_sync_daemon_interface strict_mode"),
-    ("vrrp_instance", Told(WATCHED), "track_file track_process track_bfd"),
-    ("vrrp_instance", Told(NETWORK), "virtual_routes virtual_rules vrf"),
+    ("vrrp_instance", Unsupported(WATCHED), "track_file track_process track_bfd"),
+    ("vrrp_instance", Unsupported(NETWORK), "virtual_routes virtual_rules vrf"),
     (
         "vrrp_instance",
-        Told(EVENTS),
+        Unsupported(ROLE_HOOKS),
         "notify notify_master notify_backup notify_fault notify_stop notify_deleted",
     ),
-    ("vrrp_instance", Told(EVENTS), "notify_master_rx_lower_pri smtp_alert"),
-    ("vrrp_instance", Told(ACCEPTS), "no_accept"),
-    ("vrrp_instance", Nothing, "use_vmac use_vmac_addr vmac_xmit_base use_ipvlan unicast_fault_no_peer"),
+    ("vrrp_instance", Unsupported(EVENTS), "notify_master_rx_lower_pri smtp_alert"),
+    ("vrrp_instance", Unsupported(ACCEPTS), "no_accept"),
+    ("vrrp_instance", Irrelevant, "use_vmac use_vmac_addr vmac_xmit_base use_ipvlan unicast_fault_no_peer"),
     (
         "vrrp_instance",
-        Nothing,
+        Irrelevant,
         "check_unicast_src old_unicast_checksum native_ipv6 dont_track_primary mcast_dst_ip",
     ),
-    ("vrrp_instance", Nothing, "track_src_ip unicast_ttl version advert_int no_virtual_ipaddress"),
-    ("vrrp_instance", Nothing, "promote_secondaries linkbeat_use_polling v3_checksum_as_v2 accept preempt"),
-    ("vrrp_instance", Nothing, "skip_check_adv_addr debug notify_priority_changes garp_master_delay"),
-    ("vrrp_instance", Nothing, "garp_master_refresh garp_master_repeat garp_master_refresh_repeat"),
-    ("vrrp_instance", Nothing, "garp_lower_prio_delay garp_lower_prio_repeat down_timer_adverts"),
-    ("vrrp_instance", Nothing, "timer_expired_backup thread_timer_expired garp_extra_if vmac_garp_intvl"),
-    ("vrrp_instance", Nothing, "lower_prio_no_advert higher_prio_send_advert owner_ignore_adverts"),
-    ("vrrp_instance", Nothing, "kernel_rx_buf_size authentication auth_hmac"),
+    ("vrrp_instance", Irrelevant, "track_src_ip unicast_ttl version advert_int no_virtual_ipaddress"),
+    (
+        "vrrp_instance",
+        Irrelevant,
+        "promote_secondaries linkbeat_use_polling v3_checksum_as_v2 accept preempt",
+    ),
+    ("vrrp_instance", Irrelevant, "skip_check_adv_addr debug notify_priority_changes garp_master_delay"),
+    ("vrrp_instance", Irrelevant, "garp_master_refresh garp_master_repeat garp_master_refresh_repeat"),
+    ("vrrp_instance", Irrelevant, "garp_lower_prio_delay garp_lower_prio_repeat down_timer_adverts"),
+    ("vrrp_instance", Irrelevant, "timer_expired_backup thread_timer_expired garp_extra_if vmac_garp_intvl"),
+    ("vrrp_instance", Irrelevant, "lower_prio_no_advert higher_prio_send_advert owner_ignore_adverts"),
+    ("vrrp_instance", Irrelevant, "kernel_rx_buf_size authentication auth_hmac"),
     // A weight influences the choice of the master, as a failure does.
     ("vrrp_script", Read, "script interval timeout rise fall user weight"),
-    ("vrrp_script", Nothing, "init_fail"),
+    ("vrrp_script", Irrelevant, "init_fail"),
     (
         "virtual_server",
         Read,
@@ -221,11 +253,15 @@ const TABLE: &[(&str, Use, &str)] = &[
         Read,
         "sorry_server sorry_server_lvs_method real_server hysteresis inhibit_on_failure",
     ),
-    ("virtual_server", Told(EVENTS), "smtp_alert quorum_up quorum_down"),
-    ("virtual_server", Told("clients are told apart by their address"), "persistence_engine"),
+    ("virtual_server", Unsupported(EVENTS), "smtp_alert quorum_up quorum_down"),
+    (
+        "virtual_server",
+        Unsupported("not supported; persistence uses the client's IP address"),
+        "persistence_engine",
+    ),
     // onemac always checks a server before it gets clients.
-    ("virtual_server", Nothing, "alpha omega warmup sorry_server_inhibit ha_suspend hashed snmp_name"),
-    ("virtual_server", Nothing, "nat_mask"),
+    ("virtual_server", Irrelevant, "alpha omega warmup sorry_server_inhibit ha_suspend hashed snmp_name"),
+    ("virtual_server", Irrelevant, "nat_mask"),
     (
         "real_server",
         Read,
@@ -236,22 +272,26 @@ const TABLE: &[(&str, Use, &str)] = &[
         Read,
         "delay_loop virtualhost HTTP_GET SSL_GET TCP_CHECK UDP_CHECK SMTP_CHECK DNS_CHECK MISC_CHECK",
     ),
-    ("real_server", Told(NO_CHECK), "PING_CHECK BFD_CHECK FILE_CHECK"),
-    ("real_server", Told(EVENTS), "notify_up notify_down smtp_alert"),
+    ("real_server", Unsupported(NO_CHECK), "PING_CHECK BFD_CHECK FILE_CHECK"),
+    ("real_server", Unsupported(EVENTS), "notify_up notify_down smtp_alert"),
     ("real_server", Read, "inhibit_on_failure"),
-    ("real_server", Nothing, "alpha warmup snmp_name"),
+    ("real_server", Irrelevant, "alpha warmup snmp_name"),
     // Keywords of all checks, and of all that connect.
     ("check", Read, "retry delay_before_retry delay_loop"),
-    ("check", Nothing, "warmup alpha log_all_failures"),
+    ("check", Irrelevant, "warmup alpha log_all_failures"),
     ("connection", Read, "connect_ip connect_port connect_timeout"),
-    ("connection", Told(LEAVES), "bindto bind_port bind_if fwmark"),
+    ("connection", Unsupported(LEAVES), "bindto bind_port bind_if fwmark"),
     ("HTTP_GET", Read, "nb_get_retry virtualhost url sni_name"),
-    ("HTTP_GET", Nothing, "http_protocol fast_recovery enable_sni tls_compliant"),
+    ("HTTP_GET", Irrelevant, "http_protocol fast_recovery enable_sni tls_compliant"),
     ("url", Read, "path status_code virtualhost regex digest"),
-    ("url", Told(BODY), "regex_no_match regex_options regex_min_offset regex_max_offset"),
-    ("url", Nothing, "regex_stack tls_compliant"),
+    ("url", Unsupported(BODY), "regex_no_match regex_options regex_min_offset regex_max_offset"),
+    ("url", Irrelevant, "regex_stack tls_compliant"),
     ("UDP_CHECK", Read, "payload require_reply"),
-    ("UDP_CHECK", Told("the length of an answer is not looked at"), "min_reply_length max_reply_length"),
+    (
+        "UDP_CHECK",
+        Unsupported("not supported; the length of the reply is not checked"),
+        "min_reply_length max_reply_length",
+    ),
     ("SMTP_CHECK", Read, "helo_name host"),
     ("DNS_CHECK", Read, "type name"),
     ("MISC_CHECK", Read, "misc_path misc_timeout misc_dynamic user"),

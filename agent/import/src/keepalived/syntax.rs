@@ -1,14 +1,13 @@
 //! The grammar of keepalived.conf: a statement is a line of words, and a block in braces may belong to it.
 
-use super::expand::{Line, expand};
+use super::expand::Line;
 use crate::notes::Note;
 
 /// A statement with its block.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Statement {
     pub(super) line: usize,
-    /// The host on which it holds, as written behind `@`.
-    pub(super) only_on: Option<String>,
+
     /// At least one word.
     pub(super) words: Vec<String>,
     pub(super) block: Vec<Statement>,
@@ -60,11 +59,11 @@ const QUOTED: [&str; 10] = [
 ];
 
 /// Parses a file into statements. A wrong brace or quote gets a note, and the rest is still read.
-pub(super) fn parse(text: &str, notes: &mut Vec<Note>) -> Vec<Statement> {
+pub(super) fn parse(lines: Vec<Line>, notes: &mut Vec<Note>) -> Vec<Statement> {
     // Open blocks, outermost first; the first one is the file.
     let mut open = vec![Statement::default()];
-    for Line { number, only_on, text } in expand(text, notes) {
-        let mut statement = Statement { line: number, only_on, ..Statement::default() };
+    for Line { number, text } in lines {
+        let mut statement = Statement { line: number, ..Statement::default() };
         let mut tell = |what: String| notes.push(Note::new(number, what));
         let (tokens, fault) = tokens(&text);
         if let Some(fault) = fault {
@@ -80,7 +79,7 @@ pub(super) fn parse(text: &str, notes: &mut Vec<Note>) -> Vec<Statement> {
                         Some(std::mem::take(&mut statement))
                     };
                     let owner = owner.unwrap_or_else(|| {
-                        tell("there is no keyword before this `{`, so its block is left out".into());
+                        tell("this `{` has no keyword before it, so its block is skipped".into());
                         Statement { line: number, ..Statement::default() }
                     });
                     open.push(owner);
@@ -90,7 +89,7 @@ pub(super) fn parse(text: &str, notes: &mut Vec<Note>) -> Vec<Statement> {
                     finish(&mut open, std::mem::take(&mut statement));
                     statement.line = number;
                     if open.len() == 1 {
-                        tell("there is no `{` that this `}` could close: it is left out".into());
+                        tell("this `}` has no matching `{` and is skipped".into());
                     } else if let Some(closed) = open.pop() {
                         finish(&mut open, closed);
                     }
@@ -102,7 +101,7 @@ pub(super) fn parse(text: &str, notes: &mut Vec<Note>) -> Vec<Statement> {
     while open.len() > 1 {
         let Some(unclosed) = open.pop() else { break };
         let name = unclosed.words.join(" ");
-        let what = format!("the block of `{name}` is never closed: add a `}}` where it ends");
+        let what = format!("the block `{name}` is never closed. Add the missing `}}`");
         notes.push(Note::new(unclosed.line, what));
         finish(&mut open, unclosed);
     }
@@ -144,7 +143,7 @@ fn tokens(line: &str) -> (Vec<Token>, Option<&'static str>) {
                         }
                         Some(c) => word.push(c),
                         None => {
-                            let what = "a quotation mark is open at the end of the line: close it";
+                            let what = "the closing quotation mark is missing";
                             tokens.push(Token::Word(std::mem::take(word)));
                             return (tokens, Some(what));
                         }
@@ -171,6 +170,10 @@ pub(super) fn is_include(keyword: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse(text: &str, notes: &mut Vec<Note>) -> Vec<Statement> {
+        super::parse(super::super::expand::expand(text, 0, None, notes), notes)
+    }
 
     fn shape(statements: &[Statement]) -> String {
         let one = |s: &Statement| match s.block.is_empty() {

@@ -20,14 +20,13 @@ impl Reader<'_> {
     pub(super) fn virtual_server(&mut self, block: &Statement) {
         let protocol = match block.get("protocol").and_then(Statement::value) {
             Some(text) if text.eq_ignore_ascii_case("SCTP") => {
-                let what = format!("the virtual server of {}", block.words[1..].join(" "));
-                return self
-                    .lost(block, format_args!("{what}: there are services of TCP and UDP, not of SCTP"));
+                let what = format!("virtual server {}", block.words[1..].join(" "));
+                return self.lost(block, format_args!("{what} is skipped: SCTP is not supported"));
             }
             Some(text) if text.eq_ignore_ascii_case("TCP") => Some(Protocol::Tcp),
             Some(text) if text.eq_ignore_ascii_case("UDP") => Some(Protocol::Udp),
             Some(text) => {
-                self.lost(block, format_args!("`protocol {text}`: it is neither TCP nor UDP, so UDP holds"));
+                self.lost(block, format_args!("`protocol {text}`: expected TCP or UDP; UDP is used instead"));
                 None
             }
             None => None,
@@ -77,8 +76,8 @@ impl Reader<'_> {
         self.source.asked.push(Note::new(
             block.line,
             format_args!(
-                "the virtual server of {}: keepalived takes UDP where no `protocol` is written, so its service has \
-                 `protocols: [udp]`; write `tcp` if that is meant",
+                "virtual server {} has no `protocol`, and keepalived defaults to UDP, so the service has `protocols: [udp]`. Change it \
+                 if you meant TCP",
                 block.words[1..].join(" ")
             ),
         ));
@@ -100,7 +99,7 @@ impl Reader<'_> {
                         service.scheduler = scheduler;
                         Ok(())
                     }
-                    Err(what) => Err(format!("{what}: {} is taken", service.scheduler)),
+                    Err(what) => Err(format!("{what}; {} is used instead", service.scheduler)),
                 },
                 "sh-port" | "sh-fallback" if service.scheduler != Scheduler::Sh => {
                     Err(ignored(keyword, "sh"))
@@ -139,14 +138,19 @@ impl Reader<'_> {
             && block.get("lb_kind").or_else(|| block.get("lvs_method")).and_then(Statement::value)
                 != statement.value()
         {
-            self.lost(statement, format_args!("the sorry server {sorry}: it is reached as the others are"));
+            self.lost(
+                statement,
+                format_args!(
+                    "the sorry server {sorry} will use the same forwarding method as the real servers"
+                ),
+            );
         }
         service
     }
 
     fn real_server(&mut self, real: &Statement, service: &Statement) -> Option<RealServer> {
-        let (address, port) =
-            self.read(real, endpoint(real, 1).map_err(|what| format!("a real server: {what}")))?;
+        let (address, port) = self
+            .read(real, endpoint(real, 1).map_err(|what| format!("this real server is skipped: {what}")))?;
         self.review(&["real_server"], real);
         let of = |block: &Statement| ["lvs_method", "lb_kind"].iter().find_map(|k| block.get(k).cloned());
         let (method, tunnel) = match of(real).or_else(|| of(service)) {
@@ -185,12 +189,12 @@ impl Reader<'_> {
         if block.value() != Some("group") {
             let targets = target(&block.words[1..], protocol, ipv6);
             return self
-                .read(block, targets.map_err(|what| format!("a virtual server: {what}")))
+                .read(block, targets.map_err(|what| format!("this virtual server is skipped: {what}")))
                 .unwrap_or_default();
         }
         let name = block.word(2).unwrap_or_default();
         let Some(group) = self.groups.get(name).copied() else {
-            self.lost(block, format_args!("there is no virtual_server_group `{name}` in this file"));
+            self.lost(block, format_args!("the virtual_server_group `{name}` is not defined in this file"));
             return Vec::new();
         };
         let mut targets = Vec::new();
@@ -204,7 +208,7 @@ impl Reader<'_> {
 
 /// keepalived reads a flag of a scheduler only behind the line that names the scheduler.
 fn ignored(flag: &str, scheduler: &str) -> String {
-    format!("`{flag}`: keepalived ignores it where no `lb_algo {scheduler}` stands before it")
+    format!("`{flag}`: keepalived ignores this flag unless it comes after `lb_algo {scheduler}`")
 }
 
 fn method_of(text: &str) -> Result<Method, String> {
@@ -212,7 +216,7 @@ fn method_of(text: &str) -> Result<Method, String> {
         "NAT" => Ok(Method::Nat),
         "DR" => Ok(Method::Direct),
         "TUN" => Ok(Method::Tunnel),
-        _ => Err(format!("`{text}` is none of NAT, DR and TUN: NAT is taken")),
+        _ => Err(format!("`{text}` is not NAT, DR or TUN; NAT is used instead")),
     }
 }
 
@@ -227,8 +231,8 @@ fn tunnel_of(statement: &Statement) -> Result<Tunnel, String> {
 /// The address and the optional port that begin at word `first`.
 fn endpoint(statement: &Statement, first: usize) -> Result<(IpAddr, Option<u16>), String> {
     let text = statement.word(first).unwrap_or_default();
-    let address = text.parse().map_err(|_| format!("`{text}` is no address"))?;
-    let port = statement.word(first + 1).map(|port| number(Some(port), "the port")).transpose()?;
+    let address = text.parse().map_err(|_| format!("`{text}` is not an IP address"))?;
+    let port = statement.word(first + 1).map(|port| number(Some(port), "port")).transpose()?;
     Ok((address, port))
 }
 
@@ -237,12 +241,12 @@ fn target(words: &[String], protocol: Protocol, ipv6: bool) -> Result<Vec<Target
     if word(0) == Some("fwmark") {
         let mark = number(word(1), "fwmark")?;
         if mark == 0 {
-            return Err("`fwmark 0` marks nothing".into());
+            return Err("`fwmark` must not be 0".into());
         }
         let ipv6 = word(2).map_or(ipv6, |family| family == "inet6");
         return Ok(vec![Target::Mark { mark, ipv6 }]);
     }
-    let port = word(1).map(|port| number(Some(port), "the port")).transpose()?.unwrap_or(0);
+    let port = word(1).map(|port| number(Some(port), "port")).transpose()?.unwrap_or(0);
     let addresses = addresses(word(0).unwrap_or_default())?;
     Ok(addresses.into_iter().map(|address| Target::Address { protocol, address, port }).collect())
 }

@@ -6,7 +6,7 @@ use super::*;
 fn two_families_are_one_cluster_and_its_scripts_decide() {
     let peers = |net: &str| {
         format!(
-            "unicast_src_ip {net}1\nunicast_peer {{\n{net}2\n{net}3\n}}\ntrack_script {{\nalive\n}}\nstate MASTER"
+            "unicast_src_ip {net}1\nunicast_peer {{\n{net}2\n{net}3\n}}\ntrack_script {{\nalive\n}}\nstate MASTER\npriority 110"
         )
     };
     let text = "vrrp_script alive {\nscript \"killall -0 proxy\"\ninterval 2\nuser bob\nweight -20\n}\n"
@@ -15,7 +15,8 @@ fn two_families_are_one_cluster_and_its_scripts_decide() {
         + &instance("six", &peers("2001:db8::1"), "2001:db8::80");
     let (definition, told) = read(keepalived, &text);
     assert_eq!((definition.hosts.len(), definition.vips.len(), told.as_str()), (3, 2, ""));
-    let [service] = &definition.services[..] else { panic!("{:?}", definition.services) };
+    let [service, rest] = &definition.services[..] else { panic!("{:?}", definition.services) };
+    assert_eq!(rest.follows.as_deref(), Some("four"));
     assert_eq!((service.mode, service.preempt), (Mode::Single, true));
     let check = service.check.as_ref().unwrap();
     let command = ["/usr/bin/env", "killall", "-0", "proxy"].map(String::from).to_vec();
@@ -34,7 +35,7 @@ fn two_scripts_find_a_failure_as_soon_as_one() {
 
 #[test]
 fn crossed_priorities_are_a_host_for_each_address() {
-    let text = instance("north", "state MASTER\npreempt_delay 60", "192.0.2.10")
+    let text = instance("north", "priority 150\npreempt_delay 60", "192.0.2.10")
         + &instance("south", "state BACKUP", "192.0.2.20");
     let (definition, told) = read(keepalived, &text);
     let order = |name: &str| {
@@ -52,32 +53,34 @@ fn crossed_priorities_are_a_host_for_each_address() {
 /// A weight only changes the priority; without one, the last machine gives up the addresses, too.
 #[test]
 fn while_a_script_without_weight_fails_everywhere_nobody_answers() {
-    for (weight, own, leader) in
-        [("", "", Some("one")), ("weight 0", "", Some("one")), ("", "weight -5", None)]
-    {
+    for (weight, own, all_failed) in [
+        ("", "", AllFailed::Silent),
+        ("weight 0", "", AllFailed::Silent),
+        ("", "weight -5", AllFailed::Serve),
+    ] {
         let script = format!("vrrp_script s {{\nscript /bin/true\n{weight}\n}}\n");
         let text = script + &instance("one", &format!("track_script {{\ns {own}\n}}"), "192.0.2.1");
         let (definition, told) = read(keepalived, &text);
         let service = &definition.services[0];
-        let all_failed = if leader.is_some() { AllFailed::Silent } else { AllFailed::Serve };
+
         assert_eq!((service.all_failed, service.check.is_some(), told.as_str()), (all_failed, true, ""));
-        assert_eq!(definition.service("default").unwrap().follows.as_deref(), leader);
+        assert_eq!(definition.service("default").unwrap().follows.as_deref(), Some("one"));
     }
     let text = "vrrp_script s {\nscript /bin/true\n}\n".to_owned()
         + &instance("one", "preempt_delay 5\ntrack_script {\ns\n}", "192.0.2.1");
     let (definition, told) = read(keepalived, &text);
     assert!(definition.services[0].preempt_delay.is_some(), "{:?}", definition.services);
-    assert!(told.lines().count() == 1 && told.contains("one goes on"), "{told}");
+    assert!(told.lines().count() == 1 && told.contains("one onemac host keeps serving"), "{told}");
     let script =
         |name: &str, weight: &str| format!("vrrp_script {name} {{\nscript /bin/true\n{weight}\n}}\n");
     let both = instance("one", "track_script {\na\nb\n}", "192.0.2.1");
     let (definition, told) = read(keepalived, &(script("a", "") + &script("b", "weight 2") + &both));
     assert_eq!(definition.services[0].all_failed, AllFailed::Serve);
-    assert!(told.lines().count() == 1 && told.contains("one goes on"), "{told}");
+    assert!(told.lines().count() == 1 && told.contains("one onemac host keeps serving"), "{told}");
 }
 
 #[test]
-fn a_script_that_keepalived_ignores_is_asked_for() {
+fn ignored_script_is_reported() {
     let group = |more: &str| format!("vrrp_sync_group g {{\ngroup {{\none\n}}\n{more}\n}}\n");
     for (weight, priority, group, asked) in [
         (-20, 255, String::new(), 1),
@@ -88,8 +91,9 @@ fn a_script_that_keepalived_ignores_is_asked_for() {
     ] {
         let text = format!("vrrp_script s {{\nscript /bin/true\nweight {weight}\n}}\n{group}")
             + &instance("one", &format!("priority {priority}\ntrack_script {{\ns\n}}"), "192.0.2.1");
-        let notes = keepalived(&text).unwrap().placeholders;
-        let found = notes.iter().filter(|note| note.what.contains("keepalived ignores the script s")).count();
+        let notes = keepalived(&text).unwrap().lost;
+        let found =
+            notes.iter().filter(|note| note.what.contains("does not fail over when script s fails")).count();
         assert_eq!(found, asked, "{text}: {notes:?}");
     }
 }
@@ -98,15 +102,15 @@ fn a_script_that_keepalived_ignores_is_asked_for() {
 #[test]
 fn what_has_no_virtual_server_is_held_by_one_host() {
     let script = "vrrp_script s {\nscript /bin/true\nuser bob\nweight 2\n}\n";
-    let tracked = "state MASTER\ntrack_script {\ns\n}";
+    let tracked = "state MASTER\npriority 110\ntrack_script {\ns\n}";
     let all = script.to_owned() + &instance("one", tracked, "192.0.2.1") + &virtual_server("", "");
     let (definition, told) = read(keepalived, &all);
     assert_eq!(definition.services.len(), 1);
     assert!(told.lines().count() == 1 && told.starts_with("f:6: `track_script`"), "{told}");
     let (definition, told) = read(keepalived, &all.replace("192.0.2.1\n}\n}", "192.0.2.1\n192.0.2.2\n}\n}"));
-    let rest = definition.service("default").unwrap();
+    let rest = definition.service("one").unwrap();
     assert_eq!((rest.mode, rest.check.is_some()), (Mode::Single, true));
-    assert!(told.lines().count() == 1 && told.contains("`track_script` for the service http"), "{told}");
+    assert!(told.lines().count() == 1 && told.contains("does not apply to the service http"), "{told}");
 }
 
 #[test]
@@ -124,20 +128,27 @@ fn two_sides_that_move_together_are_a_router() {
     assert!(!definition.router);
 }
 
+fn on_interface(text: &str, interface: &str) -> Result<Imported, crate::Faults> {
+    keepalived_cluster(
+        &[ConfigFile { name: None, text }],
+        Options { interface: Some(interface), router: None },
+    )
+}
+
 #[test]
 fn each_device_is_a_definition_of_its_own() {
     let second = instance("b", "", "198.51.100.1").replace("eth0", "eth0.8");
     let text = instance("a", "", "192.0.2.1") + &second + &virtual_server("", "");
     let (usual, told) = read(keepalived, &text);
     assert!(told.lines().count() == 1 && told.contains("`--interface eth0.8`"), "{told}");
-    let (chosen, told) = read(|text| crate::keepalived_on(text, Some("eth0")), &text);
+    let (chosen, told) = read(|text| on_interface(text, "eth0"), &text);
     assert_eq!((&chosen, told.as_str()), (&usual, ""));
-    let (further, told) = read(|text| crate::keepalived_on(text, Some("eth0.8")), &text);
+    let (further, told) = read(|text| on_interface(text, "eth0.8"), &text);
     assert_eq!((format!("{:?}", further.vips).as_str(), told.as_str()), ("[198.51.100.1]", ""));
     assert_eq!(further.hosts[0].interface, "eth0.8");
     assert_ne!(further.hosts[0].gossip.port(), usual.hosts[0].gossip.port());
     assert!(further.services.iter().all(|service| service.backends.is_none()));
-    assert!(faults(|text| crate::keepalived_on(text, Some("eth9")), &text).contains("is on eth9"));
+    assert!(faults(|text| on_interface(text, "eth9"), &text).contains("is on eth9"));
 }
 
 /// IPv6 instances begin with a link-local address.
@@ -146,18 +157,21 @@ fn an_address_that_nobody_can_share_costs_no_other() {
     let six = instance("six", "priority 50", "fe80::1\n2001:db8::1");
     let (definition, told) = read(keepalived, &(instance("four", "state MASTER", "192.0.2.1") + &six));
     assert_eq!(definition.service("six").unwrap().vips, ["2001:db8::1".parse::<std::net::IpAddr>().unwrap()]);
-    assert!(told.lines().count() == 1 && told.contains("fe80::1: it is a link-local address"), "{told}");
+    assert!(
+        told.lines().count() == 1 && told.contains("fe80::1 is skipped: it is a link-local address"),
+        "{told}"
+    );
 }
 
 #[test]
-fn a_tracked_device_is_told_unless_clients_arrive_there() {
-    let tracked = "track_interface {\neth0\neth1 weight -20\n}\n";
-    let text = instance("one", tracked, "192.0.2.1\n198.51.100.1 dev eth1");
+fn tracked_interfaces_become_a_check() {
+    let text = instance("one", "track_interface {\neth0\neth1 weight -20\n}\n", "192.0.2.1");
     let group = "vrrp_sync_group g {\ngroup {\none\n}\ntrack_interface {\neth2\n}\n}\n";
-    let (_, told) = read(keepalived, &(text + group));
-    for device in ["eth1 weight -20", "eth2"] {
-        assert!(told.contains(&format!("`track_interface {device}`")), "{told}");
-    }
+    let (definition, told) = read(keepalived, &(text + group));
+    let command = command(&definition.services[0]);
+    assert_eq!(["eth0", "eth1", "eth2"].map(|name| command.contains(name)), [false, true, true], "{command}");
+    // In a sync group keepalived drops the weight of an interface.
+    assert_eq!((definition.services[0].all_failed, told.as_str()), (AllFailed::Silent, ""));
 }
 
 #[test]
@@ -175,7 +189,7 @@ fn an_address_on_another_device_is_told_and_left_out() {
     let other = instance("in", "", "10.0.0.1/24").replace("eth0", "eth1");
     let (definition, told) = read(keepalived, &(instance("out", "", "192.0.2.1") + &other));
     assert_eq!(definition.vips.len(), 1);
-    assert!(told.contains("f:12: 10.0.0.1 is on the device eth1"), "{told}");
+    assert!(told.contains("f:12: 10.0.0.1 is on the interface eth1"), "{told}");
 }
 
 /// A script `s` with these settings, and an instance with this entry in its `track_script`.
@@ -225,7 +239,11 @@ fn a_shell_runs_what_is_written_for_one() {
             by_shell,
             "{script}"
         );
-        assert_eq!((asked(&text).contains("f:2: `command`"), told.as_str()), (by_shell, ""), "{script}");
+        assert_eq!(
+            (told.contains("uses shell syntax"), told.lines().count()),
+            (by_shell, by_shell.into()),
+            "{script}"
+        );
     }
 }
 
@@ -254,7 +272,8 @@ fn the_strict_mode_is_told_where_it_drops_packets() {
         ("vrrp_strict", "", 1),
         ("", "strict_mode", 1),
         ("vrrp_strict", "strict_mode off", 0),
-        ("vrrp_strict", "accept", 0),
+        ("vrrp_strict", "accept", 1),
+        ("vrrp_strict", "accept\nversion 3", 0),
         ("vrrp_strict", "priority 255", 0),
         ("vrrp_strict\nvrrp_iptables", "", 0),
     ] {
@@ -271,24 +290,24 @@ fn what_works_differently_here_is_asked_for() {
     let second = "vrrp_script t {\nscript /bin/b\ninterval 9\n}\n";
     for (text, part) in [
         (with("", "state MASTER\nnopreempt"), "ignores `nopreempt`"),
-        (with("weight -9", "nopreempt"), "a lower priority moves nothing"),
         (with("interval 2\ntimeout 7", ""), "every 7 s instead of 2 s"),
         (virtual_server("delay_loop 2", "TCP_CHECK {\n}"), "every 5 s instead of 2 s"),
-        (tracking("script /bin/a", "s\nt") + second, "the script t shares it"),
+        (tracking("script /bin/a", "s\nt") + second, "script t shares one check"),
         (
             instance("one", "", "192.0.2.9") + &virtual_server("", ""),
-            "192.0.2.1 is in no `virtual_ipaddress`",
+            "192.0.2.1 is not in any `virtual_ipaddress`",
         ),
     ] {
         assert!(asked(&text).contains(part), "{text}{}", asked(&text));
     }
+    assert!(read(keepalived, &with("weight -9", "nopreempt")).1.contains("a lower priority moves nothing"));
 }
 
 #[test]
 fn a_second_user_of_scripts_is_told() {
     let text = tracking("script /bin/a\nuser ann", "s\nt") + "vrrp_script t {\nscript /bin/b\nuser bob\n}\n";
     let (_, told) = read(keepalived, &text);
-    assert!(told.lines().count() == 1 && told.contains("the user bob of the script t"), "{told}");
+    assert!(told.lines().count() == 1 && told.contains("script t will run as ann instead of bob"), "{told}");
 }
 
 #[test]
@@ -319,7 +338,7 @@ fn an_address_that_is_there_twice_costs_no_service() {
         + &instance("two", "", "192.0.2.1\n192.0.2.2");
     let (definition, told) = read(keepalived, &text);
     assert_eq!(["one", "two"].map(|name| definition.service(name).unwrap().vips.len()), [1, 1]);
-    assert_eq!(told.matches("192.0.2.1 is there twice").count(), 2, "{told}");
+    assert_eq!(told.matches("192.0.2.1 is listed twice").count(), 2, "{told}");
 }
 
 #[test]
@@ -338,6 +357,7 @@ fn high_priorities_are_crossed_too() {
     };
     let (definition, _) = read(keepalived, &two("MASTER"));
     assert_eq!(definition.service("south").unwrap().hosts[0].name, "director2");
-    let is_asked = |state| asked(&two(state)).contains("order of their priorities");
-    assert_eq!((is_asked("MASTER"), is_asked("BACKUP")), (false, true));
+    for state in ["MASTER", "BACKUP"] {
+        assert!(!keepalived(&two(state)).unwrap().unknown.is_empty(), "{state}");
+    }
 }

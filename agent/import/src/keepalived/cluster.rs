@@ -1,0 +1,171 @@
+//! Builds one cluster from the nodes, and decides what becomes of each VIP.
+//!
+//! A cluster has one interface on which clients arrive. A VIP on another interface is the real servers' gateway of a NAT
+//! director, the outer side of a router, or belongs to a second cluster.
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+
+use onemac_definition::Method;
+
+use super::election::{self, Candidate};
+use super::nodes::{self, Node};
+use super::tracking::Kind;
+use super::vrrp::{Instance, Vip};
+use super::{Options, gateway, real_servers};
+use crate::assemble::Source;
+use crate::lvs::Target;
+use crate::notes::{Faults, Note};
+
+pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Source, Faults> {
+    let mut sources = nodes.iter_mut().map(|node| std::mem::take(&mut node.source));
+    let mut source = sources.next().unwrap_or_default();
+    let mut other_services = Vec::new();
+    for other in sources {
+        nodes::merge_notes(&mut source.lost, other.lost);
+        nodes::merge_notes(&mut source.asked, other.asked);
+        other_services.push(other.services);
+    }
+    let mut routers = nodes::virtual_routers(&nodes, &mut source.lost);
+    let instances: Vec<Instance> = routers.iter().map(|router| router[0].instance.clone()).collect();
+    let layout = Layout::new(&instances, &source, options);
+    source.interface.clone_from(&layout.chosen);
+    source.directors = nodes::hosts(&nodes, layout.chosen.as_ref());
+    let addresses: Vec<Vec<IpAddr>> = instances.iter().map(|it| layout.place(it, &mut source)).collect();
+    real_servers::merge(&mut source, other_services);
+    layout.restrict(&instances, &mut source)?;
+    for (router, addresses) in routers.iter_mut().zip(addresses) {
+        if addresses.is_empty() {
+            continue;
+        }
+        for Candidate { host, instance } in router.iter_mut() {
+            let own = instance.vips.iter().find(|vip| addresses.contains(&vip.address));
+            let interface = own.and_then(|vip| vip.interface.clone());
+            // onemac always watches the interface on which clients arrive.
+            instance
+                .trackers
+                .retain(|it| !matches!(it.kind, Kind::Interface) || Some(&it.name) != interface.as_ref());
+            source.directors[*host].interface = interface;
+        }
+        let holding = election::holding(router, addresses, nodes.len(), &mut source);
+        source.holdings.extend(holding);
+    }
+    let instances: Vec<&Instance> = routers.iter().map(|router| &router[0].instance).collect();
+    gateway::decide(&instances, layout.has_two_sides, options.router, &mut source);
+    Ok(source)
+}
+
+/// The roles of the first node's interfaces.
+struct Layout {
+    /// The interface that is imported without `--interface`.
+    default: Option<String>,
+    chosen: Option<String>,
+    is_explicit: bool,
+    /// With NAT, the interfaces that have virtual servers; the others face the real servers.
+    nat_outside: Vec<String>,
+    /// Whether these are the two sides of a router: a sync group spans several interfaces, and there are no virtual servers.
+    has_two_sides: bool,
+}
+
+impl Layout {
+    fn new(instances: &[Instance], source: &Source, options: Options<'_>) -> Self {
+        let vips = || instances.iter().flat_map(|instance| &instance.vips);
+        let served: HashSet<IpAddr> = source.services.iter().filter_map(|it| address(it.target)).collect();
+        let outside = vips().filter(|vip| served.contains(&vip.address));
+        let outside: Vec<String> = outside.filter_map(|vip| vip.interface.clone()).collect();
+        let grouped = instances.iter().filter(|it| it.group.is_some() || options.router == Some(true));
+        let sides: HashSet<&String> =
+            grouped.flat_map(|it| &it.vips).filter_map(|vip| vip.interface.as_ref()).collect();
+        let has_two_sides = source.services.is_empty() && sides.len() > 1 && options.router != Some(false);
+        // A router's clients are on the side with the private addresses.
+        let inside =
+            vips().find(|vip| has_two_sides && matches!(vip.address, IpAddr::V4(v4) if v4.is_private()));
+        let default = (outside.first().cloned())
+            .or_else(|| inside?.interface.clone())
+            .or_else(|| vips().find_map(|vip| vip.interface.clone()));
+        let uses_nat = source.services.iter().flat_map(|it| &it.servers).any(|it| it.method == Method::Nat);
+        Layout {
+            chosen: options.interface.map(str::to_owned).or(default.clone()),
+            default,
+            is_explicit: options.interface.is_some(),
+            nat_outside: if uses_nat { outside } else { Vec::new() },
+            has_two_sides,
+        }
+    }
+
+    /// Records the VIPs of an instance in `source`, and returns those that this cluster serves.
+    fn place(&self, instance: &Instance, source: &mut Source) -> Vec<IpAddr> {
+        let mut served = Vec::new();
+        for Vip { line, address, prefix, interface } in instance.vips.iter().cloned() {
+            let other = interface
+                .or(self.default.clone())
+                .filter(|it| self.chosen.as_ref().is_some_and(|own| own != it));
+            match other {
+                None => {
+                    source.vips.push((line, address));
+                    source.prefixes.extend(prefix.map(|prefix| (address, prefix)));
+                    served.push(address);
+                }
+                Some(other) if !self.nat_outside.is_empty() && !self.nat_outside.contains(&other) => {
+                    source.gateways.push((line, address, other));
+                }
+                Some(_) if self.is_explicit => {}
+                Some(other) if self.has_two_sides => {
+                    let what = format_args!(
+                        "{address} on {other}: onemac does not move the outer address of a router; each host forwards with its \
+                         own address. In your NAT rules, replace this address with `masquerade`"
+                    );
+                    source.lost.push(Note::new(line, what));
+                }
+                Some(other) => {
+                    let what = format_args!(
+                        "{address} is on the interface {other}, but a cluster serves only one interface, here {}. Import again \
+                         with `--interface {other}` to create the config for a second agent",
+                        self.chosen.as_deref().unwrap_or_default()
+                    );
+                    source.lost.push(Note::new(line, what));
+                    source.elsewhere.insert(address);
+                }
+            }
+        }
+        served
+    }
+
+    /// With `--interface`, drops the virtual servers of other interfaces.
+    fn restrict(&self, instances: &[Instance], source: &mut Source) -> Result<(), Faults> {
+        if !self.is_explicit {
+            return Ok(());
+        }
+        let vips = || instances.iter().flat_map(|instance| &instance.vips);
+        let here: HashSet<IpAddr> = source.vips.iter().map(|(_, address)| *address).collect();
+        if self.chosen == self.default {
+            let elsewhere: HashSet<IpAddr> =
+                vips().map(|vip| vip.address).filter(|it| !here.contains(it)).collect();
+            source
+                .services
+                .retain(|it| address(it.target).is_none_or(|address| !elsewhere.contains(&address)));
+            return Ok(());
+        }
+        let Some(place) = vips().position(|vip| vip.interface == self.chosen) else {
+            let chosen = self.chosen.as_deref().unwrap_or_default();
+            let what = format_args!(
+                "no virtual_ipaddress is on {chosen}. Choose another interface, or omit --interface"
+            );
+            return Err(Faults::one(Note::general(what)));
+        };
+        // The agents of one host may gossip on the same address.
+        source.port_offset = 1 + place.min(1000) as u16;
+        source.services.retain(|it| address(it.target).is_some_and(|address| here.contains(&address)));
+        source.asked.push(Note::general(
+            "this config is for an additional agent. Save it as /etc/onemac/NAME.yaml and run `systemctl enable --now onemac@NAME`",
+        ));
+        Ok(())
+    }
+}
+
+fn address(target: Target) -> Option<IpAddr> {
+    match target {
+        Target::Address { address, .. } => Some(address),
+        Target::Mark { .. } => None,
+    }
+}

@@ -1,0 +1,192 @@
+//! Works out which node VRRP elects as master, and reports where a `mode: single` service would choose differently.
+//!
+//! VRRP compares priorities that trackers raise and lower. onemac has a fixed order of hosts, and skips those whose check fails.
+//! The two agree if every failure drops a node below all the others.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use onemac_definition::AllFailed;
+
+use super::tracking::{self, Tracker};
+use super::vrrp::Instance;
+use crate::assemble::{Holding, Source};
+use crate::notes::Note;
+
+/// One node's instance of a virtual router.
+pub(super) struct Candidate {
+    /// Index of the node among the hosts.
+    pub(super) host: usize,
+    pub(super) instance: Instance,
+}
+
+/// The rules by which `addresses` move between the hosts. `nodes` is the number of hosts whose configuration was read.
+pub(super) fn holding(
+    candidates: &[Candidate],
+    addresses: Vec<IpAddr>,
+    nodes: usize,
+    source: &mut Source,
+) -> Option<Holding> {
+    let first = &candidates.first()?.instance;
+    let mut ranked: Vec<&Candidate> = candidates.iter().collect();
+    // Among equals the node that starts as master keeps the role; after that, the higher address wins.
+    ranked.sort_by_key(|Candidate { host, instance }| {
+        let address = source.directors.get(*host).and_then(|host| host.address);
+        Reverse((healthy_priority(instance), instance.starts_as_master, address))
+    });
+    let preferred = &ranked.first()?.instance;
+    let mut order: Vec<usize> = ranked.iter().map(|candidate| candidate.host).collect();
+    let unread = nodes..source.directors.len().max(2);
+    let mut unknown = Vec::new();
+    if nodes == 1 {
+        let is_first = first.looks_preferred;
+        order.splice(if is_first { 1..1 } else { 0..0 }, unread);
+        unknown.extend(needs_other_files(first, is_first, order.len()));
+    } else if !unread.is_empty() {
+        order.extend(unread);
+        let what = "`unicast_peer` lists more nodes than there are files, so the priorities of some nodes are unknown. They \
+                    were placed last in the service's `hosts`. Pass the files of all nodes";
+        unknown.push(Note::new(first.line, what));
+    }
+    let preempt = if nodes == 1 { first.preempt } else { preempts(&ranked, source) };
+    let trackers = trackers(&ranked, source);
+    for tracker in trackers.iter().filter(|tracker| tracker.weight > 0) {
+        let Some(reason) = no_failover(tracker, &ranked, nodes) else { continue };
+        let what = format_args!(
+            "keepalived does not fail over when {} fails, because {reason}. onemac will fail over. If you do not want that, \
+             remove it from the service's `check`",
+            tracker.title()
+        );
+        source.lost.push(Note::new(tracker.line, what));
+    }
+    let delay = preferred.preempt_delay.filter(|_| preempt);
+    Some(Holding {
+        line: first.line,
+        name: first.name.clone(),
+        group: first.group,
+        addresses,
+        order,
+        preempt,
+        delay,
+        check: tracking::check(trackers, source),
+        all_failed: all_failed(trackers, delay.is_some(), source),
+        unknown,
+    })
+}
+
+/// The priority while all trackers succeed, before keepalived limits it to its range.
+fn total_priority(instance: &Instance) -> i32 {
+    let bonuses = instance.trackers.iter().filter(|tracker| tracker.is_bonus && !tracker.is_ignored);
+    i32::from(instance.priority) + bonuses.map(|tracker| i32::from(tracker.weight)).sum::<i32>()
+}
+
+fn healthy_priority(instance: &Instance) -> i32 {
+    total_priority(instance).min(254).max(instance.priority.into())
+}
+
+/// Says what cannot be known from one node's file. The master of a pair without weights is the one case that is clear.
+fn needs_other_files(instance: &Instance, is_first: bool, hosts: usize) -> Option<Note> {
+    let weighted = instance.trackers.iter().find(|tracker| tracker.weight > 0 && !tracker.is_ignored);
+    let question = match weighted {
+        Some(tracker) => format!("whether the weight of {} is enough to cause a failover", tracker.title()),
+        None if instance.starts_as_master && hosts == 2 => return None,
+        None => format!(
+            "which node is preferred (this one was placed {})",
+            if is_first { "first" } else { "last" }
+        ),
+    };
+    let what = format_args!(
+        "instance {}: {question} depends on the other nodes' priorities. Pass the files of all nodes: `onemac import \
+         keepalived FILE PEER_FILE...`",
+        instance.name
+    );
+    Some(Note::new(instance.line, what))
+}
+
+/// Whether a returning node takes over from a lower one. onemac has one such setting for all hosts of a service.
+fn preempts(ranked: &[&Candidate], source: &mut Source) -> bool {
+    let mut answers = pairs(ranked).map(|(higher, lower)| {
+        (higher, higher.preempt && healthy_priority(higher) > healthy_priority(lower))
+    });
+    let Some((_, preempt)) = answers.next() else { return false };
+    if let Some((instance, _)) = answers.find(|(_, other)| *other != preempt) {
+        let what = format_args!(
+            "instance {}: only some nodes preempt the others (see `nopreempt` and equal priorities), but `preempt: {preempt}` \
+             applies to all hosts of a service. Check that this is what you want",
+            instance.name
+        );
+        source.lost.push(Note::new(instance.line, what));
+    }
+    preempt
+}
+
+/// Every pair of nodes, the more preferred one first.
+fn pairs<'a>(ranked: &'a [&Candidate]) -> impl Iterator<Item = (&'a Instance, &'a Instance)> {
+    ranked.iter().enumerate().flat_map(|(index, higher)| {
+        ranked[index + 1..].iter().map(|lower| (&higher.instance, &lower.instance))
+    })
+}
+
+/// The trackers of the most preferred node that has any. All hosts run the same check, so differences get a note.
+fn trackers<'a>(ranked: &[&'a Candidate], source: &mut Source) -> &'a [Tracker] {
+    let instances = || ranked.iter().map(|candidate| &candidate.instance);
+    let Some(chosen) = instances().find(|instance| !instance.trackers.is_empty()) else { return &[] };
+    let effects = |instance: &Instance| -> BTreeSet<(Vec<String>, bool)> {
+        instance.trackers.iter().map(|tracker| (tracker.command.clone(), tracker.weight == 0)).collect()
+    };
+    for other in instances().filter(|other| effects(other) != effects(chosen)) {
+        let titles: Vec<String> = chosen.trackers.iter().map(Tracker::title).collect();
+        let what = format_args!(
+            "instance {}: the nodes track different scripts or interfaces, but all hosts run the same `check`. It tests {}, as \
+             the preferred node does. Make sure that it can succeed on every host",
+            other.name,
+            titles.join(" and ")
+        );
+        source.lost.push(Note::new(other.line, what));
+    }
+    &chosen.trackers
+}
+
+/// The reason why a failure of this weighted tracker does not move the VIPs under keepalived, if there is one.
+fn no_failover(tracker: &Tracker, ranked: &[&Candidate], nodes: usize) -> Option<String> {
+    const NO_PREEMPT: &str = "it has a `weight`, and with `nopreempt` a lower priority moves nothing";
+    if tracker.is_ignored {
+        return Some("it has a `weight`, which is not allowed in a sync group or at priority 255".into());
+    }
+    if nodes == 1 && ranked.iter().any(|candidate| !candidate.instance.preempt) {
+        return Some(NO_PREEMPT.into());
+    }
+    pairs(ranked).find_map(|(higher, lower)| {
+        let own = higher.trackers.iter().find(|own| own.command == tracker.command && own.weight > 0)?;
+        let (failed, rival) =
+            ((total_priority(higher) - i32::from(own.weight)).clamp(1, 254), healthy_priority(lower));
+        if failed >= rival {
+            return Some(format!(
+                "its `weight` only lowers the priority to {failed}, and the next node has {rival}"
+            ));
+        }
+        (!lower.preempt).then(|| NO_PREEMPT.into())
+    })
+}
+
+/// A tracker without a weight takes the VIPs even from the last node; one with a weight never does.
+fn all_failed(trackers: &[Tracker], has_delay: bool, source: &mut Source) -> AllFailed {
+    let Some(unweighted) = trackers.iter().find(|tracker| tracker.weight == 0) else {
+        return AllFailed::Serve;
+    };
+    let obstacle = if has_delay {
+        "remove `preempt_delay`"
+    } else if trackers.iter().any(|tracker| tracker.weight > 0) {
+        "remove the tests that have a `weight` from the `check`"
+    } else {
+        return AllFailed::Silent;
+    };
+    let what = format_args!(
+        "if {} fails on every node, keepalived withdraws the VIPs, but one onemac host keeps serving. To stop serving in that \
+         case, {obstacle} and set `all_failed: silent`",
+        unweighted.title()
+    );
+    source.lost.push(Note::new(unweighted.line, what));
+    AllFailed::Serve
+}

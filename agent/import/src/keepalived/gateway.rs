@@ -1,0 +1,73 @@
+//! Decides whether the VIPs are a default gateway.
+//!
+//! keepalived.conf does not say so, because the kernel forwards whatever arrives. onemac needs `router: true`, and a wrong
+//! guess is an outage either way: without the key the clients' traffic is dropped, and with it a host that does not forward
+//! stops serving. So the operator is asked whenever the file looks like a router's.
+
+use std::net::IpAddr;
+
+use super::tracking::Kind;
+use super::vrrp::{Instance, Vip};
+use crate::assemble::Source;
+use crate::notes::Note;
+
+/// Words in the name of an instance that suggest a router.
+const NAMES: [&str; 7] = ["gw", "gateway", "router", "lan", "wan", "firewall", "fw"];
+
+/// Sets `router` in `source`. `answer` is the operator's, from `--router` or `--no-router`.
+pub(super) fn decide(
+    instances: &[&Instance],
+    has_two_sides: bool,
+    answer: Option<bool>,
+    source: &mut Source,
+) {
+    source.general.router = answer.unwrap_or(has_two_sides);
+    if source.general.router {
+        source.asked.push(Note::general(
+            "`router`: every host needs IP forwarding, its own uplink address and, for NAT, a `masquerade` rule. If the VIPs \
+             are not a default gateway, remove `router`, or import again with --no-router",
+        ));
+    }
+    if answer.is_some() || has_two_sides || source.vips.is_empty() {
+        return;
+    }
+    let served = |vip: &&Vip| source.vips.iter().any(|(_, address)| *address == vip.address);
+    let mut instances = instances.iter().filter(|instance| instance.vips.iter().any(|vip| served(&vip)));
+    let sign = instances.find_map(|instance| Some((instance.line, sign_of_router(instance)?)));
+    match sign.filter(|_| source.services.is_empty()) {
+        Some((line, sign)) => source.unknown.push(Note::new(
+            line,
+            format_args!(
+                "this may be a default gateway, because {sign}. A gateway needs `router: true`, or all forwarded traffic is \
+                 dropped. Import again with --router if clients route through the VIP, or with --no-router if they do not"
+            ),
+        )),
+        None => source.asked.push(Note::general(
+            "`router`: if clients use a VIP as their gateway, import again with --router; otherwise their traffic is not forwarded",
+        )),
+    }
+}
+
+fn sign_of_router(instance: &Instance) -> Option<String> {
+    let name = instance.name.to_ascii_lowercase();
+    if let Some(link) = instance.trackers.iter().find(|tracker| matches!(tracker.kind, Kind::Interface)) {
+        Some(format!("the instance tracks a second interface, {}", link.name))
+    } else if let Some(vip) = instance.vips.iter().find(|vip| is_at_subnet_edge(vip)) {
+        Some(format!("{} is the first or last address of its subnet", vip.address))
+    } else if instance.has_routing_settings {
+        Some("the instance has virtual routes or runs conntrackd".into())
+    } else {
+        let is_named = name.split(|c: char| !c.is_ascii_alphabetic()).any(|word| NAMES.contains(&word));
+        is_named.then(|| format!("the instance is named {}", instance.name))
+    }
+}
+
+/// Whether the VIP is the first or last usable address of its subnet, which is taken to be a /24 or /64 if it has no prefix.
+fn is_at_subnet_edge(vip: &Vip) -> bool {
+    let (bits, host_bits) = match vip.address {
+        IpAddr::V4(address) => (address.to_bits().into(), 32 - vip.prefix.unwrap_or(24)),
+        IpAddr::V6(address) => (address.to_bits(), 128 - vip.prefix.unwrap_or(64)),
+    };
+    let mask = (1_u128 << host_bits) - 1;
+    [1, mask - 1].contains(&(bits & mask))
+}
