@@ -19,6 +19,7 @@ mod contradictions;
 mod decode;
 mod duration;
 mod fields;
+mod json_schema;
 mod keywords;
 mod limits;
 mod mac;
@@ -38,6 +39,7 @@ pub use address::fault as address_fault;
 pub use bytes::Bytes;
 pub use companions::Companion;
 pub use decode::decode;
+pub use json_schema::json_schema;
 pub use keywords::{
     Affinity, AllFailed, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless, Protocol, Rcode,
     RecordType, Scheduler, Track, TunnelType, Xdp,

@@ -130,7 +130,7 @@ impl Definition {
         (self.router && !is_checked && self.hosts.len() > 1).then(|| Note {
             what: "router: if a host loses its uplink, there is no failover and its clients cannot reach other networks".into(),
             advice: "give the service `default` a `check` that probes an upstream address, such as `{ type: exec, command: [/usr/bin/ping, -c1, \
-                     -W1, ADDRESS], timeout: 1s }`"
+                     -W1, ADDRESS], user: root, timeout: 1s }`"
                 .into(),
         })
     }

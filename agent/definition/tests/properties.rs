@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
+mod validator;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -483,6 +485,7 @@ proptest! {
             }
         }
         let text = definition.to_yaml();
+        prop_assert!(validator::accepts(&validator::to_json(&text)), "the JSON Schema rejects:\n{}", text);
         match parse("printed", &text) {
             Ok(read) => prop_assert_eq!(read, definition),
             Err(problems) => prop_assert!(false, "{}\n{}", problems, text),

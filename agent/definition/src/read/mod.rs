@@ -22,6 +22,7 @@ mod timing;
 mod vips;
 
 pub(crate) use backends::dotted;
+pub(crate) use check::kind::{OWN_KEYS as CHECK_TYPE_KEYS, Type as CheckType};
 pub(crate) use ports::print as print_range;
 
 use std::path::PathBuf;

@@ -15,7 +15,7 @@ use crate::tree::Value;
 
 /// The value of `type`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Type {
+pub(crate) enum Type {
     Tcp,
     Tls,
     Http,
@@ -52,7 +52,7 @@ impl Type {
 }
 
 /// Keys that only some types have.
-const OWN_KEYS: [(&str, &[Type]); 20] = {
+pub(crate) const OWN_KEYS: [(&str, &[Type]); 20] = {
     use Type::{Dns, Exec, Http, Https, Smtp, Tcp, Tls, Udp};
     [
         ("port", &[Tcp, Tls, Http, Https, Dns, Udp, Smtp]),

@@ -1,6 +1,6 @@
 //! Health checks: the keys of every type. `kind.rs` reads the keys that only some types have.
 
-mod kind;
+pub(super) mod kind;
 
 use std::time::Duration;
 
