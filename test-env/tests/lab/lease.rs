@@ -73,7 +73,10 @@ fn renews_and_commits_nothing() -> Result<()> {
         Ok(renewed > 0 && quiet.1.elapsed() > QUIET)
     })?;
     ensure_served(&lab, "meanwhile")?;
-    ensure!(generation(host.netns())? == quiet.0, "queries made the agent commit something");
+    onemac_test_env::ensure_on_time!(
+        generation(host.netns())? == quiet.0,
+        "queries made the agent commit something"
+    );
     Ok(())
 }
 
@@ -106,8 +109,8 @@ fn keeps_its_lease_beside_large_rulesets() -> Result<()> {
     }
     sleep(Duration::from_secs(1));
     let log = host.agent_log(1000);
-    ensure!(!log.contains("installs the rules anew"), "{log}");
-    ensure!(!log.contains("the lease expired because"), "{log}");
+    onemac_test_env::ensure_on_time!(!log.contains("installs the rules anew"), "{log}");
+    onemac_test_env::ensure_on_time!(!log.contains("the lease expired because"), "{log}");
     lab.wait_settled()?;
     ensure_served(&lab, "afterwards")
 }

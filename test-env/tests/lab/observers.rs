@@ -300,7 +300,10 @@ fn scrape_sixteen_hosts() -> Result<()> {
         }
         std::thread::sleep(Duration::from_secs(10).saturating_sub(from.elapsed()));
         let after = scrape()?;
-        ensure!(sum(&after, "onemac_lease_lapses_total ") == 0.0, "a lease has lapsed");
+        onemac_test_env::ensure_on_time!(
+            sum(&after, "onemac_lease_lapses_total ") == 0.0,
+            "a lease has lapsed"
+        );
         let renewed = (renewals(&after) - renewals(&before)) / from.elapsed().as_secs_f64() / 16.0;
         Ok((renewed, sum(&after, "onemac_lease_remaining_seconds ") / 16.0))
     };

@@ -475,7 +475,11 @@ fn every_host_restarts_under_majority() -> Result<()> {
         lab.wait_settled()?;
         let after = host.status()?;
         ensure!(before["run"] != after["run"], "it was not started anew: {after}");
-        ensure!(before["incarnation"] == after["incarnation"], "{}", host.agent_log(30));
+        onemac_test_env::ensure_on_time!(
+            before["incarnation"] == after["incarnation"],
+            "{}",
+            host.agent_log(30)
+        );
         ensure!(owned_slices(&before)? == owned_slices(&after)?, "{before} {after}");
     }
     let log = watch.stop()?;
@@ -483,7 +487,12 @@ fn every_host_restarts_under_majority() -> Result<()> {
     // A restart itself may lose some of a moment's queries. A host that loses its lease answers no client for more than an
     // expiry: hundreds of queries.
     eprintln!("{} of {} queries were lost in three restarts", log.lost(), log.queries());
-    ensure!(log.lost() * 200 <= log.queries(), "{} of {} queries were lost", log.lost(), log.queries());
+    onemac_test_env::ensure_on_time!(
+        log.lost() * 200 <= log.queries(),
+        "{} of {} queries were lost",
+        log.lost(),
+        log.queries()
+    );
     Ok(())
 }
 

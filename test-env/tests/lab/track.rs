@@ -302,7 +302,7 @@ fn with_a_full_table() -> Result<()> {
         crowd.wait_unbroken("with a full table", PATIENCE).map(drop)
     })?;
     let now = standing(&lab)?;
-    ensure!(
+    onemac_test_env::ensure_on_time!(
         now == before,
         "{now:?}, not {before:?}; h1: {}\nh2: {}",
         full.agent_log(50),
@@ -328,7 +328,7 @@ fn with_a_full_table() -> Result<()> {
     }
     crowd.wait_unbroken("with room again", PATIENCE)?;
     let now: Vec<_> = standing(&lab)?.into_iter().map(|(life, _, owned)| (life, owned)).collect();
-    ensure!(now == before, "{now:?}, not {before:?}");
+    onemac_test_env::ensure_on_time!(now == before, "{now:?}, not {before:?}");
     Ok(())
 }
 

@@ -121,7 +121,11 @@ fn others_go_on(
     lab.wait_until("the others' clients are answered", PATIENCE, || {
         innocent.udp()?.ensure_once("").map(|()| true)
     })?;
-    ensure!(incarnations() == before, "it cost others their leases:\n{}", lab.host(1).agent_log(30));
+    onemac_test_env::ensure_on_time!(
+        incarnations() == before,
+        "it cost others their leases:\n{}",
+        lab.host(1).agent_log(30)
+    );
     repair()?;
     lab.settles_within(PATIENCE * 2)?;
     watch.stop()?.ensure_never_twice("through the trouble")
