@@ -40,7 +40,7 @@ fn checks_of_broken_servers_cost_no_lease_and_no_answer() -> Result<()> {
     wait_owned(&lab, "dns", &[512, 512])?;
     let lives = || lab.hosts().iter().map(Host::incarnation).collect::<Result<Vec<_>>>();
     let before = lives()?;
-    let watched = COMMANDS.iter().map(|(name, _, why)| (*name, *why)).chain([("silent60", "no answer")]);
+    let watched = COMMANDS.iter().map(|(name, _, why)| (*name, *why)).chain([("silent60", "no response")]);
     for (service, why) in watched {
         lab.wait_until(&format!("{service} to be ill"), PATIENCE, || {
             for host in lab.hosts() {
