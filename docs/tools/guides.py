@@ -1,9 +1,11 @@
-"""Runs the fenced commands of two how-to guides on the quick start's cluster. test-env/package runs the indented ones."""
+"""Runs the fenced commands of the how-to guides on the quick start's cluster. test-env/package runs the indented ones."""
 
 import json
 import pathlib
 import re
+import shutil
 import textwrap
+import time
 
 from lab import Lab, wait_for
 
@@ -58,3 +60,41 @@ def director_mode(lab: Lab) -> None:
     lab.wait_until_served_by({"real2"})
     web1.run(restore)
     lab.wait_until_served_by(REAL_SERVERS)
+
+
+def witness(lab: Lab) -> None:
+    (example,) = blocks("witness.md", "yaml")
+    web1 = lab.machines["web1"]
+    head = (web1.etc / "cluster.yaml").read_text().split("hosts:")[0]
+
+    def boot_cluster(config: str) -> None:
+        for name in {"web1", "web2", "witness", *REAL_SERVERS} & lab.machines.keys():
+            lab.machines[name].power_off()
+        for name in "web1", "web2", "witness":
+            host = lab.boot(name) if name == "witness" else lab.boot_web_server(name)
+            (host.etc / "cluster.yaml").write_text(head + config)
+            if name == "witness":
+                shutil.copy(web1.etc / "secret.key", host.etc)
+            host.start("onemac")
+        lab.wait_until_served_by({"web1", "web2"})
+
+    # Without a witness, this is the host that `partition: majority` cannot lose.
+    boot_cluster(example)
+    lab.cut_power("web1")
+    lab.wait_until_served_by({"web2"})
+
+    # With `partition: serve`, only the services' host lists keep a lone witness from serving.
+    boot_cluster(example.replace("partition: majority", "partition: serve"))
+    lab.cut_power("web1")
+    lab.cut_power("web2")
+
+    def is_alone_and_agreed() -> bool:
+        status = json.loads(lab.machines["witness"].run("onemac status --json"))
+        if any(service["owned"] for service in status["services"]):
+            raise SystemExit("the witness is serving")
+        return bool(status["view"]["agreed"]) and [host["alive"] for host in status["hosts"]] == [False, False, True]
+
+    wait_for("the witness to be alone", is_alone_and_agreed)
+    # A standby would take over within two expiries.
+    time.sleep(4)
+    is_alone_and_agreed()

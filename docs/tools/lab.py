@@ -9,7 +9,14 @@ import subprocess
 import time
 from collections.abc import Callable
 
-ADDRESSES = {"router": "192.0.2.1", "web1": "192.0.2.11", "web2": "192.0.2.12", "real1": "192.0.2.21", "real2": "192.0.2.22"}
+ADDRESSES = {
+    "router": "192.0.2.1",
+    "web1": "192.0.2.11",
+    "web2": "192.0.2.12",
+    "witness": "192.0.2.13",
+    "real1": "192.0.2.21",
+    "real2": "192.0.2.22",
+}
 VIP = "192.0.2.80"
 # The secret, and so the client hash, is random. With this many clients, every server is sure to get some.
 CLIENTS = [f"198.51.100.{number}" for number in range(1, 49)]

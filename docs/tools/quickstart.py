@@ -3,7 +3,7 @@
 
 The config file and the commands are read from the README. The script fails if a command fails, if clients are not
 served as the README says, or if the quoted `onemac status` output differs from the real output.
-It then runs two of the how-to guides on the same cluster (see guides.py).
+It then runs some of the how-to guides on the same cluster (see guides.py).
 With --write, it instead updates that output in the README and draws docs/failover.svg.
 
 The hosts have no systemd, apt or sshd, so those commands are emulated here. test-env/package tests the real package
@@ -144,6 +144,7 @@ def main() -> None:
                 check_failover(lab)
                 guides.change_the_configuration(lab)
                 guides.director_mode(lab)
+                guides.witness(lab)
         except SystemExit:
             for log in sorted(directory.glob("*.log")):
                 print(f"--- {log.name}", *log.read_text().splitlines()[-20:], sep="\n", flush=True)
