@@ -34,7 +34,6 @@ mod observers;
 mod plan;
 mod priority;
 mod random;
-mod reach;
 mod realserver;
 mod record;
 mod remembered;

@@ -87,6 +87,12 @@ impl Service {
         ineligible
     }
 
+    /// Whether the config allows a host to serve this service.
+    pub fn may_run_on(&self, cluster: &Cluster, host: &str) -> bool {
+        let leader = self.leader(cluster);
+        leader.mode != Mode::Off && leader.weight(cluster, &BTreeMap::new(), host).is_some()
+    }
+
     /// The service whose mode, hosts and scores apply: this one, or the one that it follows.
     fn leader<'a>(&'a self, cluster: &'a Cluster) -> &'a Service {
         match &self.mode {

@@ -123,6 +123,13 @@ impl Health {
         self.state == State::Ill && self.has_enough(true) && self.held_until.is_some_and(|end| now < end)
     }
 
+    /// Ends the pause if nothing else keeps the service unhealthy. Earlier failures still count towards the next pause.
+    pub fn end_pause(&mut self, now: Time) {
+        if self.is_held(now) {
+            self.held_until = Some(now);
+        }
+    }
+
     /// Whether enough checks in a row have failed for unhealthy.
     #[must_use]
     pub fn fails(&self) -> bool {

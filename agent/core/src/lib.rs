@@ -15,6 +15,7 @@ extern crate alloc;
 pub mod connection_lists;
 mod eligibility;
 pub mod findings;
+pub mod generation;
 pub mod health;
 pub mod node;
 pub mod ownership;

@@ -11,6 +11,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use crate::findings::Findings;
+use crate::generation::Generation;
 use crate::sight::Sight;
 use crate::slices::SliceSet;
 use crate::view::{DefinitionId, ViewId};
@@ -150,12 +151,12 @@ impl Report {
 const PLAIN: u8 = 7;
 
 /// The protocol that this program speaks.
-pub const SPEAKS: u8 = 8;
+pub const SPEAKS: u8 = 9;
 
 /// Facts that a host adds to its reports, unknown to hosts of protocol 7. A rule that rests on one of them holds only towards
 /// hosts that speak 8 ([`crate::node::Node::speaks`]).
 ///
-/// Encoded by postcard, so new facts are appended. A reader of an earlier form uses their defaults.
+/// Recordings store this type, so it cannot grow. Later facts are in [`Extras`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct More {
     /// The latest protocol that the host speaks.
@@ -177,6 +178,15 @@ impl Default for More {
     fn default() -> Self {
         More::nothing()
     }
+}
+
+/// Facts that hosts of protocol 9 send after [`More`]. Earlier hosts ignore them, and send none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extras {
+    /// The generation of the config in force, if it is known.
+    pub generation: Option<Generation>,
+    /// Whether neither its peers nor its router reply to the host in time.
+    pub self_check_failed: bool,
 }
 
 /// A report as its receiver keeps it. Most reports of a host are equal except for their numbers: then only the numbers here

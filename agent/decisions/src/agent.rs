@@ -1,26 +1,28 @@
 //! One agent: the core, its messages to other hosts, its definitions and the health of its services.
 
+mod probing;
 mod requests;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::take;
 use std::ops::Deref;
 use std::time::Duration;
 
 use onemac_core::node::{Action, Input, LARGE, Node, Sources};
-use onemac_core::report::{HostState, More, Report};
+use onemac_core::report::{Extras, HostState, More, Part, Report};
 use onemac_core::time::Time;
 
 pub use self::requests::Asker;
 use self::requests::Requests;
 use crate::commands::{AdminCommand, Edit};
 use crate::definitions::Definitions;
-use crate::exchange::{Exchange, Outgoing, Run, Unicast, Via};
+use crate::exchange::{Additions, Exchange, Outgoing, Run, Unicast, Via};
 use crate::for_core;
 use crate::frames::Frames;
 use crate::health::Healths;
 use crate::message::{Message, VERSION};
 use crate::operator::Decided;
+use crate::reachability::Reachability;
 use crate::refusal::Said;
 
 /// Least time between two [`Output::Ignored`].
@@ -67,6 +69,8 @@ pub struct Agent {
     pub definitions: Definitions,
     /// Health of the services.
     pub healths: Healths,
+    /// Probes of the router.
+    pub reachability: Reachability,
     /// Start of this agent.
     pub started: Time,
     /// Time at which the hosts last agreed on a view.
@@ -103,6 +107,7 @@ impl Agent {
         let mut exchange = Exchange::new(&definitions.me.name, run, heartbeat, now);
         exchange.set_hosts(definitions.peers().into_values(), heartbeat);
         Agent {
+            reachability: Reachability::new(for_core::timing(definitions.in_force())),
             node,
             frames,
             exchange,
@@ -125,6 +130,7 @@ impl Agent {
     /// Takes over from the last agent of this boot, before anything is polled: its lease and its knowledge of the services' health if
     /// its incarnation goes on, else its operator's decisions.
     pub fn begin(&mut self, now: Time, lease_until: Option<Time>, decided: Decided) {
+        self.tell_generation(now);
         let ill = (self.state() != HostState::Joining).then(|| self.as_member().ill);
         self.follow_health(now, ill.as_ref(), ill.as_ref());
         match ill {
@@ -207,10 +213,14 @@ impl Agent {
             let host = message.host();
             let is_member = self.definitions.knows(host);
             // The first digest is that of the cluster's name.
-            let is_ours =
-                |more: &More| is_member || more.keys.first() == self.definitions.named().keys.first();
-            if let Some(more) = received.more.filter(is_ours).filter(|_| !self.is_plain()) {
+            let is_ours = |(more, _): &Additions| {
+                is_member || more.keys.first() == self.definitions.named().keys.first()
+            };
+            if let Some((more, extras)) = received.more.filter(is_ours).filter(|_| !self.is_plain()) {
                 self.handle(now, Input::More { host: host.into(), more });
+                if extras != self.extras_of(host) {
+                    self.handle(now, Input::Extras { host: host.into(), extras });
+                }
             }
             // A host that no definition here names counts if it speaks a later protocol: its definition may be newer.
             if !is_member && self.node.speaks(host) <= VERSION {
@@ -266,7 +276,8 @@ impl Agent {
                 return Some(outgoing.map_or(Output::TooLarge, |outgoing| Output::Report(report, outgoing)));
             }
             Action::DefinitionInForce(staged) => {
-                self.definitions.change();
+                self.definitions.change(&self.node);
+                self.tell_generation(now);
                 self.follow_peers();
                 // Services that are served already count as healthy until their checks fail.
                 let none = (self.state() != HostState::Joining).then(BTreeSet::new);
@@ -286,9 +297,11 @@ impl Agent {
             self.last_agreed = now;
         }
         // Once a heartbeat: anybody can send such frames.
-        let apart = if now >= self.apart_due { self.frames.serve_apart() } else { BTreeSet::new() };
-        for host in apart {
-            if self.definitions.in_force().host(&host).is_some() {
+        let apart = if now >= self.apart_due { self.frames.serve_apart() } else { BTreeMap::new() };
+        for (host, part) in apart {
+            // Of two hosts that are about to serve with different secrets, the first by name goes ahead.
+            let is_ahead = part == Part::Serves || host < self.definitions.me.name;
+            if is_ahead && self.definitions.in_force().host(&host).is_some() {
                 self.apart_due = now + self.definitions.in_force().timing.heartbeat;
                 self.handle(now, Input::ServesApart { host });
             }
@@ -302,9 +315,19 @@ impl Agent {
         if let Some(input) = self.definitions.settle_name(now, &self.node) {
             self.handle(now, input);
         }
+        if self.definitions.adopt_generation(&self.node) {
+            self.tell_generation(now);
+            self.outputs.push_back(Output::Kept);
+        }
+        self.healths.end_damping(now, &self.node).into_iter().for_each(|input| self.handle(now, input));
         let returns = self.healths.follow_returns(now, &self.node, self.definitions.in_force());
         returns.into_iter().for_each(|input| self.handle(now, input));
         self.send_commands(now);
+    }
+
+    fn tell_generation(&mut self, now: Time) {
+        let extras = Extras { generation: self.definitions.generation(), ..Extras::default() };
+        self.handle(now, Input::Extras { host: self.definitions.me.name.clone(), extras });
     }
 
     fn follow_peers(&mut self) {
@@ -325,10 +348,14 @@ impl Agent {
     }
 
     /// Returns the additions to this host's reports.
-    fn more(&self) -> More {
+    fn more(&self) -> Additions {
         if self.is_plain() {
-            return More::default();
+            return Additions::default();
         }
-        More { keys: self.definitions.named().keys.clone(), ..self.node.more() }
+        let extras = Extras {
+            generation: self.definitions.generation(),
+            self_check_failed: self.reachability.has_failed(),
+        };
+        (More { keys: self.definitions.named().keys.clone(), ..self.node.more() }, extras)
     }
 }

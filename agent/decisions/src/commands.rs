@@ -54,8 +54,8 @@ impl fmt::Display for AdminCommand {
             AdminCommand::Drain { service } => ("drain", service),
             AdminCommand::Resume { service } => ("resume", service),
             AdminCommand::Weight { weight } => return write!(f, "weight {weight}"),
-            AdminCommand::Apply { .. } => return f.write_str("apply a definition"),
-            AdminCommand::TakeBack { .. } => return f.write_str("take a definition back"),
+            AdminCommand::Apply { .. } => return f.write_str("apply a configuration"),
+            AdminCommand::TakeBack { .. } => return f.write_str("roll back a configuration"),
         };
         match service {
             Some(service) => write!(f, "{what} --service {service}"),
@@ -98,7 +98,7 @@ pub(crate) fn target(
     check_service(definitions, command).map_err(Refusal::Usage)?;
     if host != me && !node.hears(host) {
         return Err(Refusal::Failed(format!(
-            "{host} is unreachable, so it cannot be told; other hosts own its slices"
+            "cannot send the command to {host} because it is down or unreachable; other hosts are serving its clients"
         )));
     }
     Ok(host.into())
@@ -123,33 +123,36 @@ pub(crate) fn carry_out(
 ) -> Result<Effect, String> {
     check_service(definitions, &command)?;
     let me = definitions.me.name.clone();
-    let of = |service: &Option<String>| service.clone().unwrap_or_else(|| "everything".into());
+    let of = |service: &Option<String>| service.clone().unwrap_or_else(|| "all services".into());
     Ok(match command {
         AdminCommand::Drain { service } => {
             let name = service.as_deref();
             let nobodys = another_serves(definitions, node, now, name)?;
             let along = goes_along(definitions, name) + &leaves_sessions(definitions, name);
-            let said = format!("{me} is drained of {}: it takes nothing new{nobodys}{along}", of(&service));
+            let said =
+                format!("{me} is drained ({}) and accepts no new connections{nobodys}{along}", of(&service));
             Effect::Core(Input::Drain { service }, said)
         }
         AdminCommand::Resume { service } => {
             definitions.ensure_member()?;
             let weightless = match node.as_member().weight {
-                0 => format!("; it takes nothing all the same, for its weight is 0: `onemac weight {me} 1`"),
+                0 => {
+                    format!("; it still gets no clients because its weight is 0 (run `onemac weight {me} 1`)")
+                }
                 _ => String::new(),
             };
-            let said = format!("{me} resumes {}{weightless}", of(&service));
+            let said = format!("{me} is back in service ({}){weightless}", of(&service));
             Effect::Core(Input::Resume { service }, said)
         }
         AdminCommand::Weight { weight } if weight > 100 => {
-            return Err(format!("a weight is 0 to 100, not {weight}"));
+            return Err(format!("the weight must be from 0 to 100, not {weight}"));
         }
         AdminCommand::Weight { weight } => {
             let cost = match weight {
                 0 => another_serves(definitions, node, now, None)? + &leaves_sessions(definitions, None),
                 _ => String::new(),
             };
-            Effect::Core(Input::Weight(weight), format!("{me} has the weight {weight}{cost}"))
+            Effect::Core(Input::Weight(weight), format!("{me} now has weight {weight}{cost}"))
         }
         AdminCommand::Apply { definition, force } => {
             definitions.admit_text(node, &definition, force, is_own)?;
@@ -165,7 +168,11 @@ fn goes_along(definitions: &Definitions, service: Option<&str>) -> String {
     let service = service.and_then(|name| cluster.service(name));
     let companions = service.into_iter().flat_map(|service| cluster.companions(service));
     let names: Vec<&str> = companions.map(|companion| companion.name.as_str()).collect();
-    if names.is_empty() { String::new() } else { format!("; it gives up {} with that", names.join(", ")) }
+    if names.is_empty() {
+        String::new()
+    } else {
+        format!("; this also moves {} to another host", names.join(", "))
+    }
 }
 
 /// UDP ports of programs with sessions: QUIC, IPsec, OpenVPN, SIP.
@@ -189,14 +196,14 @@ fn leaves_sessions(definitions: &Definitions, service: Option<&str>) -> String {
     let me = &definitions.me.name;
     let by_udp = names(Protocol::Udp, &SESSIONS, |s| s.track == Track::Sessions).map(|names| {
         format!(
-            "; sessions by UDP ({names}) stay only with `track: sessions`: restart the server on {me}, so that its clients begin \
-             anew at once"
+            "; UDP sessions ({names}) are kept only with `track: sessions`, so restart the server on {me} to make its \
+             clients reconnect immediately"
         )
     });
     let by_tcp = names(Protocol::Tcp, &FURTHER_CONNECTIONS, |s| s.cut_connections).map(|names| {
         format!(
-            "; further connections of open sessions ({names}: passive transfers, cancelled queries) reach another host: such \
-             clients must connect anew"
+            "; related connections of open sessions ({names}), such as passive FTP transfers or query cancellations, now \
+             go to another host, so those clients must reconnect"
         )
     });
     by_udp.into_iter().chain(by_tcp).collect()
@@ -233,21 +240,21 @@ fn another_serves(
         let others: Vec<&HostStatus> = able.iter().filter(would).copied().collect();
         if others.is_empty() {
             return Err(format!(
-                "no other host would serve {name}: {me} is the last one; start or resume another first"
+                "{me} is the last one serving {name}, and no other host could take over; start or resume another host first"
             ));
         }
         // If no host is healthy, all serve.
         if is_well(here) && !others.iter().any(|h| is_well(h)) {
             let others: Vec<&str> = others.iter().map(|h| h.name.as_str()).collect();
             return Err(format!(
-                "no other host can serve {name}: clients do not reach {others}, or its server is ill there; repair that first \
-                 (`onemac status`)",
+                "no other host can serve {name}: VIP traffic does not reach {others}, or the service is unhealthy there; \
+                 fix that first (see `onemac status`)",
                 others = others.join(", ")
             ));
         }
     }
     Ok(match alone.is_empty() {
         true => String::new(),
-        false => format!("; nobody else may serve {}", alone.join(", ")),
+        false => format!("; no other host is configured to serve {}", alone.join(", ")),
     })
 }

@@ -3,20 +3,23 @@
 mod admission;
 mod applied;
 mod changes;
+mod history;
 mod keys;
 mod naming;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use onemac_core::generation::Generation;
 use onemac_core::node::{Input, Node, Staged, Start};
 use onemac_core::time::Time;
 use onemac_core::view::DefinitionId;
-use onemac_definition::{Definition, Host};
+use onemac_definition::{Definition, Host, Partition};
 
 pub use self::admission::needs_restart;
 pub use self::applied::Applied;
 pub use self::changes::describe;
+pub use self::history::History;
 pub use self::keys::differing;
 pub use self::naming::Named;
 use self::naming::Naming;
@@ -38,6 +41,8 @@ pub struct Kept {
     pub leaving: Peers,
     /// The last applied definition.
     pub applied: Applied,
+    /// The generation of the config. Unlike the rest it survives a reboot; `None` where it cannot be stored.
+    pub history: Option<History>,
 }
 
 /// The definitions of one agent.
@@ -58,7 +63,8 @@ pub struct Definitions {
 
 impl Definitions {
     /// Creates the state of an agent that starts as the host `me`.
-    pub fn new(in_force: Named, hash_key: [u8; 32], me: Host, file: String, kept: Kept) -> Self {
+    pub fn new(in_force: Named, hash_key: [u8; 32], me: Host, file: String, mut kept: Kept) -> Self {
+        kept.history = kept.history.map(|history| history.continued(&in_force));
         let (device, naming) = (me.interface.clone(), Naming::continued(kept.name, &in_force));
         let mut definitions =
             Definitions { me, device, file, hash_key, in_force, staged: None, naming, kept };
@@ -79,6 +85,18 @@ impl Definitions {
     /// Returns the state for the next agent.
     pub fn kept(&self) -> &Kept {
         &self.kept
+    }
+
+    /// Returns the generation of the config in force, if it is known and is to be compared. With a quorum the larger group must
+    /// win, because a smaller one could not serve.
+    pub fn generation(&self) -> Option<Generation> {
+        let history = self.kept.history.filter(|_| self.in_force().partition == Partition::Serve);
+        history.map(|history| history.generation)
+    }
+
+    /// Takes over the highest generation among the hosts with the same config. Returns whether ours has changed.
+    pub(crate) fn adopt_generation(&mut self, node: &Node) -> bool {
+        self.kept.history.as_mut().is_some_and(|history| history.adopt(node))
     }
 
     /// Returns the definition's part of the start of a core.
@@ -112,8 +130,9 @@ impl Definitions {
         match self.in_force().host(me) {
             Some(_) => Ok(()),
             None => Err(format!(
-                "{me} was taken out of the definition: its agent ends by itself when its connections have ended; to keep {me}, put \
-                 it back into the file, run `onemac reload` on every host, then `onemac resume` here"
+                "{me} was removed from the configuration, and its agent will exit once its connections have closed; to \
+                 keep {me}, add it back to the config file, run `onemac reload` on every host, then run `onemac resume` \
+                 here"
             )),
         }
     }
@@ -149,12 +168,24 @@ impl Definitions {
     ) -> Result<(), String> {
         let new = onemac_definition::parse(&self.file, text).map_err(|problems| problems.to_string())?;
         if !is_own {
-            admission::ensure_no_new_commands(self.in_force(), &new)?;
+            self.admit_from_peer(&new)?;
         }
         self.admit(node, &new, meant).map_err(|why| why.to_string())?;
         let new = Named::new(new, &self.hash_key);
         self.kept.applied.replace(node, &self.me.name, &self.in_force, (text, &new));
         Ok(())
+    }
+
+    /// Refuses a config that another host must not impose on this one, whether by `onemac apply` or by its rollback.
+    pub fn admit_from_peer(&self, new: &Definition) -> Result<(), String> {
+        if !self.me.accept_apply {
+            return Err(format!(
+                "{} has `accept_apply: false`, so it accepts no configuration from other hosts: copy the file to it and run `onemac \
+                 reload` there",
+                self.me.name
+            ));
+        }
+        admission::ensure_no_new_commands(self.in_force(), new)
     }
 
     /// Returns the hosts that have come back and need the applied definition.
@@ -168,8 +199,8 @@ impl Definitions {
             return Ok(());
         }
         Err(Refusal::Usage(format!(
-            "{} is not the definition in force, and a restart by another one would break connections; first run `onemac reload` \
-             on every host",
+            "{} differs from the active configuration, and restarting with it would break connections; run `onemac \
+             reload` on every host first",
             self.file
         )))
     }
@@ -186,7 +217,8 @@ impl Definitions {
         let staged = self.for_core(&new);
         let mut costs = changes::breaks(&for_core::follow(self.in_force()), &staged.follow, &staged.sources);
         if new.definition.host(&self.me.name).is_none() {
-            costs.insert_str(0, &format!("; {} is not in it and will leave", self.me.name));
+            costs
+                .insert_str(0, &format!("; {} is no longer listed and will leave the cluster", self.me.name));
         }
         self.staged = (staged.cluster.definition != node.definition()).then_some(new);
         Read::Stage(Input::Stage(Box::new(staged)), costs)
@@ -217,9 +249,10 @@ impl Definitions {
     }
 
     /// Brings the staged definition into force, as the core has.
-    pub(crate) fn change(&mut self) {
+    pub(crate) fn change(&mut self, node: &Node) {
         self.kept.leaving = self.peers();
         if let Some(staged) = self.staged.take() {
+            self.kept.history.iter_mut().for_each(|history| history.advance(node, &staged));
             self.in_force = staged;
         }
         if let Some(me) = self.in_force().host(&self.me.name) {

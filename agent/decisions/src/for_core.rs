@@ -29,7 +29,7 @@ pub fn host_named<'a>(definition: &'a Definition, name: &str) -> Option<&'a Host
 /// Says that the definition has no host of this description, and which ones it has.
 pub fn no_host(definition: &Definition, such: &str) -> String {
     let names: Vec<&str> = definition.hosts.iter().map(|h| h.name.as_str()).collect();
-    format!("no host {such} in the definition; its hosts are {}", names.join(", "))
+    format!("no host {such} in the configuration; its hosts are {}", names.join(", "))
 }
 
 /// Fails with a sentence that lists the services if `service` is none of them.
@@ -37,7 +37,7 @@ pub fn check_service(definition: &Definition, service: &str) -> Result<(), Strin
     let known = services(definition);
     match known.iter().any(|name| name == service) {
         true => Ok(()),
-        false => Err(format!("no service `{service}`; the services are {}", known.join(", "))),
+        false => Err(format!("unknown service `{service}`; the services are {}", known.join(", "))),
     }
 }
 

@@ -60,8 +60,9 @@ impl Frames {
         messages
     }
 
-    /// Returns the hosts that claimed since the last call to serve, under another secret. Anybody may have sent such frames.
-    pub(crate) fn serve_apart(&mut self) -> BTreeSet<String> {
+    /// Returns the hosts that claimed since the last call to serve, or to be about to, with another secret. Anyone may have sent
+    /// such frames.
+    pub(crate) fn serve_apart(&mut self) -> BTreeMap<String, Part> {
         std::mem::take(&mut self.senders.apart)
     }
 
@@ -103,7 +104,7 @@ struct Senders {
     /// Time and source MAC address of each host's last frame with our mark.
     marked: BTreeMap<String, (Time, [u8; 6])>,
     /// Hosts that claim to serve, under another secret.
-    apart: BTreeSet<String>,
+    apart: BTreeMap<String, Part>,
     /// Hosts that send with our secret for another cluster.
     elsewhere: BTreeSet<String>,
 }
@@ -146,7 +147,10 @@ impl Senders {
                 note(&mut self.elsewhere, host(content));
             }
             Verified::Elsewhere(content) => note(&mut self.elsewhere, host(content)),
-            Verified::Forged => note(&mut self.apart, serving(frame)),
+            Verified::Forged if self.apart.len() < SENDERS => {
+                self.apart.extend(serving(frame).map(|(host, part)| (host.to_owned(), part)));
+            }
+            Verified::Forged => {}
         }
         None
     }
@@ -157,10 +161,10 @@ fn source(frame: &[u8]) -> [u8; 6] {
     frame.get(6..).and_then(|rest| rest.first_chunk()).copied().unwrap_or_default()
 }
 
-/// Returns the host that claims in a frame to serve.
-fn serving(frame: &[u8]) -> Option<&str> {
+/// Returns the host that claims in a frame to serve, or to be about to.
+fn serving(frame: &[u8]) -> Option<(&str, Part)> {
     let (header, _) = Header::read(content(frame)?)?;
-    (header.part == Part::Serves).then_some(header.host)
+    (header.part != Part::None).then_some((header.host, header.part))
 }
 
 /// Newest heartbeat of each host. One of an earlier incarnation still passes: the host's clock went back.
@@ -209,9 +213,13 @@ mod tests {
         let stamp = Stamp { incarnation: 7, seq: 1 };
         let says = |part| {
             let message = Header { version: VERSION, part, stamp, host: "h1" }.write();
-            serving(&FrameAuthenticator::new("prod", &[key(2)], MAC).sign(&message)[0]).map(str::to_owned)
+            serving(&FrameAuthenticator::new("prod", &[key(2)], MAC).sign(&message)[0])
+                .map(|(host, part)| (host.to_owned(), part))
         };
-        assert_eq!([Part::None, Part::Candidate, Part::Serves].map(says), [None, None, Some("h1".into())]);
+        assert_eq!(
+            [Part::None, Part::Candidate, Part::Serves].map(says),
+            [None, Some(("h1".into(), Part::Candidate)), Some(("h1".into(), Part::Serves))]
+        );
     }
 
     #[test]

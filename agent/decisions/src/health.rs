@@ -154,7 +154,7 @@ impl Healths {
             let due = checked.health.next_deadline().is_some_and(|due| due <= now);
             let silent = due && checked.health.is_well();
             if silent {
-                checked.why = "its check reports nothing".into();
+                checked.why = "the health check has stopped reporting results".into();
             }
             let change = checked.health.tick(now);
             checked.held_out &= change.is_none();
@@ -187,6 +187,18 @@ impl Healths {
             if is_away { self.returning.begin_anew(now) } else { self.returning.ended(now, is_needed) };
         let changed = changed.into_iter().filter(|service| could_serve(&self.checked, service));
         changed.map(|service| if is_away { is_ill(&service, RETURNS) } else { is_well(service) }).collect()
+    }
+
+    /// Ends the flap damping of services that pass their check again and that no peer can serve. Returns inputs for the core.
+    pub(crate) fn end_damping(&mut self, now: Time, node: &Node) -> Vec<Input> {
+        let is_needed = |(service, checked): &(&String, &mut Checked)| {
+            checked.health.is_held(now) && !node.peer_can_serve(service)
+        };
+        let needed = self.checked.iter_mut().filter(is_needed);
+        match needed.map(|(_, checked)| checked.health.end_pause(now)).count() {
+            0 => Vec::new(),
+            _ => self.tick(now),
+        }
     }
 
     /// Returns the reason why a service counts as unhealthy here.

@@ -180,6 +180,10 @@ fn describe(input: &Input) -> String {
         Input::Findings(_) => "new results from the ARP and NDP probes".into(),
         Input::Answered { by: None } => "no machine answers ARP or NDP for the VIPs".into(),
         Input::Answered { by: Some(mac) } => format!("{} answers ARP or NDP for a VIP", MacAddr(*mac)),
+        Input::Extras { host, extras } => match extras.generation {
+            Some(generation) => format!("{host} runs generation {} of the configuration", generation.number),
+            None => format!("the generation of the configuration on {host} is unknown"),
+        },
         Input::More { host, more } => format!("{host} supports protocol {}", more.speaks),
     }
 }

@@ -24,22 +24,22 @@ pub fn edit_lost(file: &Path, text: &str, in_force: &Definition) -> Option<Strin
     let is_applied = || setup::read_definition(file).is_ok_and(|there| there == *in_force);
     (differs && !is_applied()).then(|| {
         format!(
-            "an edit of the file was not in force and is replaced: it is in {} now",
+            "the config file had local edits that were never loaded; they were saved to {}",
             beside(file).display()
         )
     })
 }
 
+/// Returns the text that [`take_back`] would restore; `None` if the present one is not `text`.
+pub fn former(file: &Path, text: &str) -> Result<Option<Vec<u8>>, String> {
+    let is_applied = fs::read(file).is_ok_and(|there| there == text.as_bytes());
+    let former = is_applied.then(|| fs::read(beside(file))).transpose();
+    former.map_err(|error| format!("cannot read the previous config: {error}"))
+}
+
 /// Restores the former text, if the present one is `text`.
 pub fn take_back(file: &Path, text: &str) -> Result<(), String> {
-    match fs::read(file) {
-        Ok(there) if there == text.as_bytes() => {
-            let former =
-                fs::read(beside(file)).map_err(|e| format!("cannot read the former definition: {e}"))?;
-            write(file, &former)
-        }
-        _ => Ok(()),
-    }
+    former(file, text)?.map_or(Ok(()), |former| write(file, &former))
 }
 
 /// Path of the former definition: `cluster.yaml.former`.
@@ -57,7 +57,7 @@ fn write(file: &Path, bytes: &[u8]) -> Result<(), String> {
         .and_then(|()| mode.map_or(Ok(()), |mode| fs::set_permissions(&file, mode)));
     written.map_err(|error| {
         format!(
-            "cannot write {}: {error}; under systemd the unit must allow it (ReadWritePaths=/etc/onemac, as in the package's unit)",
+            "cannot write {}: {error}; under systemd, the unit needs ReadWritePaths=/etc/onemac, which the packaged unit has",
             file.display()
         )
     })

@@ -97,9 +97,9 @@ impl CheckpointFile {
         if took > heartbeat {
             let ms = took.as_millis();
             let what = format!(
-                "a write to the run directory took {ms} ms; a write that takes a lease costs this host its slices"
+                "a write to the run directory took {ms} ms; if one takes longer than the lease, this host loses its slices"
             );
-            let advice = "put the run directory on a tmpfs, as /run is (--run-dir)";
+            let advice = "put the run directory on a tmpfs such as /run (see --run-dir)";
             self.warnings.raise_for(SLOW, SLOW_STANDS, what, advice);
         }
     }
@@ -130,13 +130,15 @@ impl CheckpointFile {
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != ErrorKind::NotFound => self.warnings.raise(
                 WARNING,
-                format!("{what}; the one that is there is out of date and cannot be removed: {error}"),
+                format!("{what}; the existing checkpoint is out of date and cannot be removed: {error}"),
                 format!("make {dir} writable, and remove {file} before you start an agent"),
             ),
             _ => self.warnings.raise(
                 WARNING,
-                format!("{what}; a restarted agent will start a new incarnation"),
-                format!("make room in {dir}, which should be on a tmpfs, as /run is (--run-dir)"),
+                format!(
+                    "{what}; after a restart, the agent will have to rejoin the cluster as a new incarnation"
+                ),
+                format!("free space in {dir}, which should be on a tmpfs such as /run (see --run-dir)"),
             ),
         }
         false
@@ -194,7 +196,7 @@ mod tests {
         assert!(!file.keep(Some(checkpoint(id))));
         assert_eq!(file.read(), None);
         assert_eq!(fs::read_dir(dir).unwrap().count(), 1, "the large file alone");
-        assert!(said().contains("life.json") && said().contains("start a new incarnation"), "{}", said());
+        assert!(said().contains("life.json") && said().contains("as a new incarnation"), "{}", said());
         fs::remove_file(dir.join("large")).unwrap();
         assert!(file.keep(Some(checkpoint(id))));
         assert_eq!(said(), "");

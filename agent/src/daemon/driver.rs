@@ -110,7 +110,7 @@ impl Driver {
                     self.house.counts.tried(&outcome);
                     self.agent.checked(now, outcome.at, outcome.service, outcome.result);
                 }
-                () = until(self.probes.due(&self.context)) => {}
+                () = until(self.probes.due(&self.context, &self.agent)) => {}
                 () = until(self.real_servers.due()) => self.tell_next_host(),
                 news = self.real_servers.news() => {
                     let now = self.now();
@@ -145,7 +145,6 @@ impl Driver {
                 let now = self.now();
                 self.transports.heard_frame(now, &mut self.agent);
             }
-            Notice::Reached(answered) => self.handle(Input::Reached(answered)),
             Notice::Committed(Committed { change, ok }) => {
                 self.house.counts.answered(clock::now(), change, ok);
                 self.handle(Input::Committed { change, ok });
@@ -157,7 +156,9 @@ impl Driver {
                 End::First => self.leave(),
                 End::Same => {}
                 End::Second => {
-                    tracing::warn!("a second signal to end: this host ends without handing its slices over");
+                    tracing::warn!(
+                        "received a second termination signal; exiting without handing over this host's slices"
+                    );
                     return Ok(ControlFlow::Break(()));
                 }
             },

@@ -10,6 +10,7 @@ mod context;
 mod driver;
 mod event_counts;
 pub mod event_log;
+mod generation_file;
 mod housekeeping;
 mod leaving;
 pub mod memory;
@@ -46,6 +47,7 @@ use self::checks::Checks;
 use self::connection_lists::Connections;
 use self::context::Context;
 use self::driver::{Driver, Ended, Inputs, NoticeSources, Requests};
+use self::generation_file::GenerationFile;
 use self::housekeeping::Housekeeping;
 use self::probes::Probes;
 use self::real_servers::RealServers;
@@ -68,7 +70,6 @@ use crate::kernel::netfilter::Committed;
 use crate::kernel::{Kernel, Leftover, PathState, conntrack};
 use crate::log::Log;
 use crate::random;
-use crate::reach;
 use crate::record::{Entry, Recorder, RunHeader};
 use crate::secret::Secrets;
 use crate::setup;
@@ -107,7 +108,7 @@ pub async fn run(
     let open = |path: &Path| Recorder::open(path).map_err(cannot!("record to {}", path.display()));
     let recorder = record.map_or(Ok(Recorder::off()), open)?;
     let _lock = Lock::take()?;
-    fs::create_dir_all(run_dir).map_err(cannot!("make the run directory {}", run_dir.display()))?;
+    fs::create_dir_all(run_dir).map_err(cannot!("create the run directory {}", run_dir.display()))?;
     let _run_dir_lock = Lock::take_run_dir(run_dir)?;
     let events = Events::open(run_dir, &definition.cluster, &host.name);
     let warnings = Warnings::new(events.clone());
@@ -115,8 +116,9 @@ pub async fn run(
     // The path must hold when the program is restarted from another directory.
     let (key, file) = (*secrets.hash_key(), std::path::absolute(file).unwrap_or_else(|_| file.into()));
     let named = Named::new(definition.clone(), &key);
-    let definitions =
-        Definitions::new(named, key, host.clone(), file.display().to_string(), run_files::kept(run_dir));
+    let mut kept = run_files::kept(run_dir);
+    let generation = GenerationFile::open(&file, &named, &mut kept);
+    let definitions = Definitions::new(named, key, host.clone(), file.display().to_string(), kept);
     let context = Context {
         definition,
         host,
@@ -156,7 +158,7 @@ pub async fn run(
         match Kernel::bring_up(wanted, definition.xdp, run_dir, last.is_some(), &hosts, warnings).await {
             Ok((kernel, leftover, commits)) => {
                 let (kernel, checkpoint) = (Arc::new(kernel), last.and_then(|last| last.core));
-                let files = RunFiles { checkpoint: file, recorder };
+                let files = RunFiles { checkpoint: file, generation, recorder };
                 let endpoints = Endpoints {
                     socket,
                     incoming,
@@ -192,7 +194,7 @@ fn leave_kernel(run_dir: &Path) -> ! {
     let mut remover = Command::new(program);
     remover.args(["clean", "--left", "--run-dir"]).arg(run_dir).stdin(Stdio::null()).process_group(0);
     if let Err(error) = remover.spawn() {
-        tracing::warn!("the shared device and the rules are left here, run `onemac clean`: {error}");
+        tracing::warn!("cannot remove the VIP's macvlan interface and rules (run `onemac clean`): {error}");
     }
     std::process::exit(0)
 }
@@ -231,7 +233,7 @@ async fn serve(
     let known = kernel.path_state().await;
     let PathState { up, index, mac, .. } = known;
     let beacon =
-        Beacon::open(index).map_err(cannot!("open the second path for reports on {}", host.interface))?;
+        Beacon::open(index).map_err(cannot!("open the layer 2 heartbeat socket on {}", host.interface))?;
 
     conntrack::tell(&setup::follow(definition).services.into_iter().collect::<Vec<_>>());
     conntrack::watch(context.warnings.clone())?;
@@ -261,13 +263,10 @@ async fn serve(
     let path = kernel.guard(known.clone());
     let (frame_watch, frames) =
         frame_watch::open(path.clone(), definition.timing.heartbeat, &context.warnings)?;
-    let members = reach::Members::of(definition, &agent);
-    let (reach, answers) = reach::open(path.clone(), &setup::timing(definition), members)?;
-    let alarm = Alarm::new().map_err(cannot!("make a timer"))?;
-    let sources = NoticeSources { bodies: spread_bodies, frames, answers, path, commits, questions, signals };
+    let alarm = Alarm::new().map_err(cannot!("create a timer"))?;
+    let sources = NoticeSources { bodies: spread_bodies, frames, path, commits, questions, signals };
     let inputs = Inputs { alarm, incoming, gossip_in, notices: sources.merge(anti_entropy.ended()) };
-    let transports =
-        Transports::new(socket, anti_entropy, beacon, frame_watch, reach, context.warnings.clone());
+    let transports = Transports::new(socket, anti_entropy, beacon, frame_watch, context.warnings.clone());
     let mut driver = Driver {
         agent,
         kernel,
@@ -288,8 +287,8 @@ async fn serve(
     driver.keep();
     if unread {
         tracing::warn!(
-            "the definition has changed since the last agent was killed: this agent goes on by the one that was in force, and reads \
-             the new one as `onemac reload` does"
+            "the config file has changed since the previous agent was killed; continuing with the previously active \
+             configuration and reloading the new one"
         );
         driver.read_file_again();
     }
@@ -308,13 +307,13 @@ async fn open_socket(
     let socket = GossipSocket::open(me.gossip, context.secrets.keys(), context.run, peers).await;
     let socket = socket.map_err(|e| {
         let advice = match e.kind() {
-            std::io::ErrorKind::AddrNotAvailable => "that address is not on this host: is --host right?",
+            std::io::ErrorKind::AddrNotAvailable => "that address is not configured on this host; check the --host value",
             std::io::ErrorKind::AddrInUse => {
-                "another program has this port: another agent on this host? Give `gossip` another port"
+                "another program, possibly another onemac agent, is using this port; choose a different `gossip` port"
             }
-            _ => "see `gossip` of this host in the definition",
+            _ => "check this host's `gossip` setting in the configuration",
         };
-        failed!("cannot listen for gossip at {}: {e}; {advice}", me.gossip)
+        failed!("cannot listen for gossip on {}: {e}; {advice}", me.gossip)
     })?;
     let incoming = socket.listen();
     Ok((socket, incoming))

@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 
 use super::checkpoint::{self, CheckpointFile};
 use super::context::Context;
+use super::generation_file::GenerationFile;
 use crate::failure::Result;
 use crate::record::{Entry, Recorder};
 use crate::remembered::Remembered;
@@ -31,6 +32,7 @@ const WARNING: &str = "decisions";
 /// The files that an agent keeps open.
 pub struct RunFiles {
     pub checkpoint: CheckpointFile,
+    pub generation: GenerationFile,
     pub recorder: Recorder,
 }
 
@@ -39,7 +41,8 @@ impl RunFiles {
     pub fn record(&mut self, agent: &mut Agent, context: &Context) {
         for (at, input) in agent.take_record() {
             if let Err(why) = self.recorder.note(Entry::Told(at, input)) {
-                let advice = "start the agent with --record to a disk that has room and time";
+                let advice =
+                    "start the agent with a --record file on a faster disk, or one with more free space";
                 context.warnings.raise("recording", why, advice);
                 agent.record(false);
             }
@@ -53,6 +56,7 @@ pub fn kept(run_dir: &Path) -> Kept {
         name: checkpoint::definition(run_dir),
         leaving: load(run_dir, LEAVING),
         applied: load(run_dir, APPLIED),
+        history: None,
     }
 }
 
@@ -94,7 +98,8 @@ pub fn keep(agent: &Agent, context: &Context) {
         .and(store(dir, APPLIED, kept.applied.clone()));
     if let Err(error) = stored {
         tracing::warn!(
-            "should this agent be killed, the next one starts by whatever the file says then: {error}"
+            "cannot save a copy of the active configuration, so after a crash the agent will start with the config file \
+             as it is then: {error}"
         );
     }
     keep_decided(agent, context);
@@ -104,8 +109,8 @@ pub fn keep(agent: &Agent, context: &Context) {
 pub fn keep_decided(agent: &Agent, context: &Context) {
     let failed = store(&context.run_dir, DECIDED, agent.decided()).err();
     let what = failed
-        .map(|e| format!("what the operator has decided for this host will not outlast the agent: {e}"));
-    context.warnings.set(WARNING, what, "make room in the run directory, then repeat the command");
+        .map(|e| format!("cannot save this host's drain and weight settings, so they will be lost when the agent restarts: {e}"));
+    context.warnings.set(WARNING, what, "free space in the run directory, then repeat the command");
 }
 
 /// Removes the files that describe the kernel's state, when it has none any more: the next agent starts with its file. `all`: the

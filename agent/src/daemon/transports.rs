@@ -18,7 +18,6 @@ use crate::gossip::peer_message::PeerMessage;
 use crate::gossip::socket::GossipSocket;
 use crate::kernel::PathState;
 use crate::kernel::frame_watch::FrameWatch;
-use crate::reach::Reach;
 use crate::warnings::Warnings;
 
 /// Keys of the warnings about the second path for reports.
@@ -41,9 +40,8 @@ pub struct Transports {
     unspread: Option<(Time, Vec<u8>)>,
     /// Socket for frames on the service wire.
     pub beacon: Beacon,
-    /// Watch for any frame of another machine, and questions to machines outside the cluster.
+    /// Watch for any frame of another machine.
     pub frame_watch: FrameWatch,
-    pub reach: Reach,
     warnings: Warnings,
     beacon_due: Time,
     pub refusals: Refusals,
@@ -55,21 +53,10 @@ impl Transports {
         anti_entropy: AntiEntropy,
         beacon: Beacon,
         frame_watch: FrameWatch,
-        reach: Reach,
         warnings: Warnings,
     ) -> Self {
         let (unspread, beacon_due, refusals) = Default::default();
-        Transports {
-            socket,
-            anti_entropy,
-            unspread,
-            beacon,
-            frame_watch,
-            reach,
-            warnings,
-            beacon_due,
-            refusals,
-        }
+        Transports { socket, anti_entropy, unspread, beacon, frame_watch, warnings, beacon_due, refusals }
     }
 
     pub fn send(&self, host: &str, message: &PeerMessage) {
@@ -138,8 +125,9 @@ impl Transports {
         // The device's queue is full for a moment; or the device is down or gone, which the kernel's side reports.
         if !matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::EAGAIN | libc::ENETDOWN | libc::ENXIO))
         {
-            let what = format!("cannot send reports on the service wire, by {device}: {error}");
-            let advice = "gossip is the only path for this host's reports; see `ip link`, the MTU must be 1280 or more";
+            let what = format!("cannot send layer 2 heartbeats on {device}: {error}");
+            let advice = "check `ip link` (the MTU must be at least 1280); until then this host's heartbeats travel only \
+                 by gossip";
             self.warnings.raise_for(SENDING_WARNING, FAILURE_STANDS, what, advice);
         }
         false
@@ -153,16 +141,16 @@ impl Transports {
         }
         self.beacon_due = now + REOPEN;
         let failed = Beacon::open(*index).map(|beacon| self.beacon = beacon).err();
-        let what = failed.map(|error| format!("cannot open the second path for reports on {name}: {error}"));
-        let advice = "gossip is the only path for reports; the agent tries again every second";
+        let what = failed.map(|error| format!("cannot open the layer 2 heartbeat socket on {name}: {error}"));
+        let advice = "the agent retries every second; until then heartbeats travel only by gossip";
         self.warnings.set(BEACON_WARNING, what, advice);
     }
 
     /// Updates the counts of refused datagrams. Call it about once a second.
     pub fn count_refused(&mut self, now: Time, frames: &mut Frames) {
         if frames.is_copied() {
-            let what = "another cluster on the service wire has this cluster's secret; this host ignores it";
-            let advice = "give that cluster a secret of its own: `onemac keygen`";
+            let what = "another cluster on this segment uses the same secret; this host ignores its messages";
+            let advice = "give that cluster its own secret with `onemac keygen`";
             self.warnings.raise_for(COPIED, REFUSAL_STANDS, what, advice);
         }
         let c = &self.socket.counts;

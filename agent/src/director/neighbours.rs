@@ -169,22 +169,6 @@ async fn table(handle: &Handle) -> Result<Vec<Neighbour>> {
     all.try_collect().await.map_err(cannot!("read the kernel's neighbour table"))
 }
 
-/// Returns those of these machines that do not answer the kernel on this device. It asks anew where it believes that a machine is
-/// there, so a later call tells more.
-pub async fn silent(handle: &Handle, device: u32, machines: &[IpAddr]) -> Result<BTreeSet<IpAddr>> {
-    let mut silent = BTreeSet::new();
-    for one in
-        table(handle).await?.iter().filter(|one| one.device == device && machines.contains(&one.address))
-    {
-        match one.entry {
-            Entry::Asked | Entry::Failed => drop(silent.insert(one.address)),
-            Entry::Known { believed: true, .. } => verify(handle, one).await,
-            Entry::Known { .. } => {}
-        }
-    }
-    Ok(silent)
-}
-
 /// Makes the kernel ask a machine that it believes to be there.
 async fn verify(handle: &Handle, one: &Neighbour) {
     let request = handle.neighbours().add(one.device, one.address).replace().state(NeighbourState::Probe);

@@ -117,7 +117,7 @@ struct ChitchatTransport {
 impl Transport for ChitchatTransport {
     async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let incoming = self.incoming.lock().await.take();
-        let incoming = incoming.ok_or_else(|| anyhow::anyhow!("the gossip transport is open already"))?;
+        let incoming = incoming.ok_or_else(|| anyhow::anyhow!("the gossip transport is already open"))?;
         Ok(Box::new(ChitchatSocket { socket: Arc::clone(&self.socket), incoming }))
     }
 }
@@ -138,7 +138,7 @@ impl Socket for ChitchatSocket {
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         loop {
             let (from, bytes) =
-                self.incoming.recv().await.ok_or_else(|| anyhow::anyhow!("the gossip socket is gone"))?;
+                self.incoming.recv().await.ok_or_else(|| anyhow::anyhow!("the gossip socket was closed"))?;
             if let Ok(message) = ChitchatMessage::deserialize(&mut bytes.as_slice()) {
                 return Ok((from, message));
             }

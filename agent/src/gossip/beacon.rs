@@ -109,7 +109,7 @@ impl Beacon {
     }
 
     fn end(&mut self, error: &io::Error) {
-        tracing::warn!("the second path for reports, on the service wire, has ended: {error}");
+        tracing::warn!("layer 2 heartbeats on the VIP interface have stopped: {error}");
         self.ended = true;
     }
 }

@@ -11,6 +11,7 @@ pub mod peer_message;
 pub mod probe;
 #[cfg(test)]
 mod released;
+pub mod sealed;
 pub mod socket;
 
 use onemac_decisions::frames::{Mac, is_authentic, mac};

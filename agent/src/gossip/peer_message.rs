@@ -7,6 +7,7 @@ use onemac_core::report::{Claims, Stamp};
 use onemac_core::slices::SliceSet;
 use serde::{Deserialize, Serialize};
 
+use super::sealed::Sealed;
 use crate::director::astray::Astray;
 use crate::director::changes::Changes;
 use crate::director::shares::Share;
@@ -57,6 +58,8 @@ pub enum PeerMessage {
     Astray(Astray),
     /// Connections and traffic of real servers through the sender. Only for hosts that speak protocol 8.
     Shares(Vec<Share>),
+    /// An encrypted `Command` or `Reply`. Only for hosts that speak protocol 9.
+    Sealed(Sealed),
 }
 
 impl PeerMessage {

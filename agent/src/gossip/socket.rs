@@ -314,7 +314,7 @@ impl GossipSocket {
             }
             Err(error) => {
                 self.counts.unsent.fetch_add(1, Ordering::Relaxed);
-                tracing::debug!(%to, %error, "a datagram did not leave");
+                tracing::debug!(%to, %error, "cannot send a gossip datagram");
                 false
             }
         }

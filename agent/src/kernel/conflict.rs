@@ -44,7 +44,7 @@ async fn holders(wanted: &Wanted) -> Result<Holders> {
     let asked = wanted.clone();
     let found = tokio::task::spawn_blocking(move || ask(&asked)).await;
     let (device, advice) = (&wanted.device, "this needs root, or CAP_NET_ADMIN and CAP_NET_RAW");
-    let cannot = |e| failed!("cannot ask on {device} who holds the shared addresses: {e}; {advice}");
+    let cannot = |e| failed!("cannot check for duplicate VIPs on {device}: {e}; {advice}");
     found.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(cannot)
 }
 
@@ -57,8 +57,8 @@ impl Holders {
     fn other_machine(&self, wanted: &Wanted) -> Option<String> {
         let (vip, mac) = self.others.first_key_value()?;
         Some(format!(
-            "the shared address {vip} is already used by {mac} on {}: a machine outside the cluster, or a host \
-             with another `mac`; free the address first (ours would be {})",
+            "VIP {vip} is already used by {mac} on {}, which is either a machine outside the cluster or a host with a \
+             different `mac` setting (this cluster uses {}); remove the address there first",
             wanted.device, wanted.cluster_mac
         ))
     }

@@ -107,8 +107,9 @@ impl Listener {
                 Err(error) => {
                     self.warnings.raise(
                         WARNING,
-                        format!("cannot listen for frames of other machines on the service device: {error}"),
-                        "the agent does not know whether this host hears others; it needs CAP_NET_RAW and free memory",
+                        format!("cannot monitor incoming frames on the VIP interface: {error}"),
+                        "make sure that the agent has CAP_NET_RAW and the host has free memory; until then it cannot \
+                         detect a link that receives nothing",
                     );
                     let _ = self.tell.try_send(());
                 }

@@ -7,17 +7,11 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use onemac_core::sight::{IpVersion, PerVersion};
 use parking_lot::Mutex;
 
-use super::link::Links;
-use crate::director::neighbours;
 use crate::warnings::Warnings;
-
-/// Interval of questions to the kernel about a doubted router.
-const AGAIN: Duration = Duration::from_millis(500);
 
 /// Routes and addresses for answers to clients of one IP version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -49,8 +43,6 @@ pub struct WayBack {
     next_hops: Arc<Mutex<Vec<IpAddr>>>,
     /// Whether no router of IPv4, and of IPv6, answers this host, though they answer another one.
     cut_off: Arc<[AtomicBool; 2]>,
-    /// Whether the kernel is being asked about that.
-    asks: Arc<AtomicBool>,
 }
 
 impl WayBack {
@@ -91,36 +83,9 @@ impl WayBack {
         *self.next_hops.lock() = next_hops;
     }
 
-    /// Judges the routers that answer other hosts and not this one. A router may ignore questions by a limit of its own; if it
-    /// ignores those of the kernel, no answer to a client leaves.
-    pub fn doubt(&self, links: &Links, device: u32, routers: Vec<IpAddr>) {
-        let of = |version: IpVersion| move |hop: &IpAddr| hop.is_ipv6() == (version == IpVersion::V6);
-        let next_hops = self.next_hops();
-        let mut doubted = IpVersion::BOTH.into_iter().filter(|version| {
-            let mut hops = next_hops.iter().filter(|hop| of(*version)(hop)).peekable();
-            let all = hops.peek().is_some() && hops.all(|hop| routers.contains(hop));
-            if !all {
-                self.cut_off[place(*version)].store(false, Ordering::Relaxed);
-            }
-            all
-        });
-        let doubted: Vec<IpVersion> = doubted.by_ref().collect();
-        if doubted.is_empty() || self.asks.swap(true, Ordering::AcqRel) {
-            return;
-        }
-        let (way_back, handle) = (self.clone(), links.handle());
-        links.runtime.spawn(async move {
-            match neighbours::silent(&handle, device, &routers).await {
-                Ok(silent) => doubted.into_iter().for_each(|version| {
-                    let is_cut_off =
-                        next_hops.iter().filter(|hop| of(version)(hop)).all(|hop| silent.contains(hop));
-                    way_back.cut_off[place(version)].fetch_or(is_cut_off, Ordering::Relaxed);
-                }),
-                Err(error) => tracing::warn!("{error}"),
-            }
-            tokio::time::sleep(AGAIN).await;
-            way_back.asks.store(false, Ordering::Release);
-        });
+    /// Sets whether the routers of an IP version reply to another host and not to this one.
+    pub fn set_cut_off(&self, version: IpVersion, is_cut_off: bool) {
+        self.cut_off[place(version)].store(is_cut_off, Ordering::Relaxed);
     }
 
     /// Returns the routers on the service wire to which this host sends answers.

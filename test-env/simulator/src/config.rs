@@ -21,6 +21,19 @@ pub enum Kind {
     Operator,
     /// No faults of machines or wires but deaths: an admin edits files, gives commands and restarts agents in any order.
     Admin,
+    /// A few faults of hosts and of the router that never heal by themselves, or a power cut after which all hosts boot.
+    Lasting,
+}
+
+/// The machine outside the cluster that hosts can probe. No kind replies to ping, which the agent does not use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Router {
+    /// An ordinary router.
+    Plain,
+    /// One that replies to one ARP request a second.
+    RateLimited,
+    /// There is none. The clients are neighbours, and one of them becomes known when it sends a frame.
+    None,
 }
 
 /// Parameters of one run.
@@ -40,8 +53,8 @@ pub struct Config {
     pub partition: Partition,
     /// Limit of a clock's deviation from true time, in millionths, to either side.
     pub drift_ppm: u64,
-    /// Whether there is a machine outside the cluster that answers, such as a router.
-    pub router: bool,
+    /// The machine outside the cluster that hosts can probe.
+    pub router: Router,
     /// Whether gossip has a network of its own, besides the service wire.
     pub own_network: bool,
     /// Least time between two readings of an agent's socket, in milliseconds; zero: it reads each datagram at once. With hundreds
@@ -92,7 +105,14 @@ impl Config {
         if partition.is_none() && Dice::new(seed, 12).chance(100) {
             return Self::of_admin(seed, hosts);
         }
-        Self::of_faults(seed, hosts, partition)
+        let config = Self::of_faults(seed, hosts, partition);
+        match Dice::new(seed, 15).chance(100) {
+            true => {
+                Config { kind: Kind::Lasting, frames_every_ms: config.frames_every_ms.max(100), ..config }
+                    .after_a_start()
+            }
+            false => config,
+        }
     }
 
     /// Returns the admin's run of a seed. Slips need few hosts, and matter most there.
@@ -115,7 +135,13 @@ impl Config {
         let ms = Duration::from_millis;
         // The default, a fast timing that heals in less than 600 ms, and likely choices of users.
         let (heartbeat, lease) = dice.pick(&[(100, 800), (100, 800), (50, 250), (100, 500), (200, 3000)]);
-        let hosts = hosts.unwrap_or(3 + dice.roll(7) as usize);
+        // Most real clusters are pairs.
+        let mut site = Dice::new(seed, 14);
+        let (is_pair, router) = (
+            site.chance(400),
+            site.pick(&[Router::Plain, Router::Plain, Router::Plain, Router::RateLimited]),
+        );
+        let hosts = hosts.unwrap_or(if is_pair { 2 } else { 3 + dice.roll(7) as usize });
         let mut other = Dice::new(seed, 6);
         let kind = match other.roll(20) {
             0..10 => Kind::Wild,
@@ -131,7 +157,7 @@ impl Config {
             timing: Timing { heartbeat: ms(heartbeat), lease: ms(lease) },
             partition: partition.unwrap_or(by_seed),
             drift_ppm: dice.pick(&[0, 500, DRIFT_MAX_PPM]),
-            router: other.chance(800),
+            router: if other.chance(800) { router } else { Router::None },
             own_network: dice.chance(300),
             reads_every_ms: 0,
             reads_together: !seed.is_multiple_of(5),
@@ -155,7 +181,7 @@ impl Config {
     pub fn quiet_ms(&self) -> u64 {
         match self.kind {
             Kind::Wild => 0,
-            Kind::Lone(_) | Kind::Operator | Kind::Admin => {
+            Kind::Lone(_) | Kind::Operator | Kind::Admin | Kind::Lasting => {
                 100 + (self.timing.lease * 3 / 2 + self.timing.heartbeat * 4).as_millis() as u64
             }
         }

@@ -15,6 +15,8 @@ use crate::name::name;
 
 /// The cluster's secret, and the key of its definitions' names.
 pub const SECRET: [u8; 32] = [7; 32];
+/// The secret of a host that has missed its change.
+pub const OLD_SECRET: [u8; 32] = [6; 32];
 /// Number of the first file that leaves hosts out. Those before it differ in weights alone.
 pub const FEWER_HOSTS: u8 = 4;
 /// Number of a file that differs from the first one in a key without effect.

@@ -27,7 +27,7 @@ struct Arguments {
     /// The first seed. The same seed is the same run, to the letter.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// Hosts of every run, 2 to 10 [by seed: 3 to 9].
+    /// Hosts of every run, 2 to 10 [by seed: 2 in four runs of ten, otherwise 3 to 9].
     #[arg(long, value_parser = clap::value_parser!(u8).range(2..=10))]
     hosts: Option<u8>,
     /// Policy for a part of a cluster [by seed: every fourth run is `majority`].
@@ -95,8 +95,14 @@ fn main() -> ExitCode {
         let (short, how) = shorten(&config, &plan(&config), violation);
         tell(&config, &short);
         println!(
-            "seed {seed}: {} hosts, policy {:?}, heartbeat {:?}, lease {:?}, gossip apart {}",
-            config.hosts, config.partition, config.timing.heartbeat, config.timing.lease, config.own_network
+            "seed {seed}: {} hosts, policy {:?}, heartbeat {:?}, lease {:?}, gossip apart {}, router {:?}, a client every {} ms",
+            config.hosts,
+            config.partition,
+            config.timing.heartbeat,
+            config.timing.lease,
+            config.own_network,
+            config.router,
+            config.frames_every_ms
         );
         println!("{violation}\nthe same with fewer faults:");
         short.iter().for_each(|planned| println!("{planned}"));

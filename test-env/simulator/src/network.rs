@@ -135,6 +135,11 @@ impl Network {
         &self.links[from * self.hosts + to]
     }
 
+    /// Whether no link is faulty, and the network neither loses nor delays packets.
+    pub fn is_healthy(&self) -> bool {
+        self.loss == 0 && self.slow_us <= 8_000 && self.links.iter().all(Vec::is_empty)
+    }
+
     /// Ends all faults.
     pub fn mend(&mut self) {
         *self = Network::new(self.hosts);

@@ -2,7 +2,7 @@
 
 use onemac_core::node::{ASK_PAUSE_MAX, Partition};
 
-use crate::check::Checks;
+use crate::check::{Checks, liveness};
 use crate::clock::{At, MS, nanos};
 use crate::config::{Config, Kind};
 use crate::dice::Dice;
@@ -46,7 +46,7 @@ pub fn run(config: &Config, plan: &[Planned], tell: bool) -> Outcome {
     let mut world = World::new(config.clone(), plan, Checks::new(config, plan));
     world.story = tell.then(Vec::new);
     let mut healed = None;
-    let violation = phases(&mut world, &mut healed).err();
+    let violation = phases(&mut world, plan.last().map_or(0, |last| last.at), &mut healed).err();
     Outcome {
         counts: world.counts.clone(),
         excused: world.excused(),
@@ -57,12 +57,15 @@ pub fn run(config: &Config, plan: &[Planned], tell: bool) -> Outcome {
     }
 }
 
-fn phases(world: &mut World, healed: &mut Option<At>) -> Result<(), Violation> {
+fn phases(world: &mut World, last_fault: At, healed: &mut Option<At>) -> Result<(), Violation> {
     let config = world.config.clone();
     // Somebody must serve in whatever state an admin leaves the cluster. A command for another host may arrive for three seconds.
     let left_alone =
         if config.kind == Kind::Admin { (config.healing_bound() * 5 / 4).max(3300 * MS) } else { 0 };
     world.run(config.trouble_ms * MS + left_alone, |_| false)?;
+    if config.kind == Kind::Lasting {
+        world.run(last_fault.max(world.now) + liveness::bound(world) * 5 / 4, |_| false)?;
+    }
 
     let start = world.now;
     world.settle_definition();

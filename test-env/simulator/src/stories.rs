@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::check::Checks;
 use crate::clock::MS;
-use crate::config::{CONNECTIONS_END, Config, Kind};
+use crate::config::{CONNECTIONS_END, Config, Kind, Router};
 use crate::fault::{Fault, Hosts, Planned};
 use crate::network::Damage;
 use crate::run::run;
@@ -24,7 +24,7 @@ pub fn config(hosts: usize, partition: Partition) -> Config {
         timing: Timing { heartbeat: Duration::from_millis(100), lease: Duration::from_millis(800) },
         partition,
         drift_ppm: 0,
-        router: true,
+        router: Router::Plain,
         own_network: false,
         reads_every_ms: 0,
         reads_together: false,

@@ -220,7 +220,7 @@ fn a_definition_by_which_nobody_would_serve_is_refused_and_taken_back() -> Resul
     let watch = ask(&lab)?;
     write(&[1, 2], &new)?;
     for host in [1, 2] {
-        says(lab.host(host), 1, &["reload"], &["nobody would serve", "h3, h4", "--force"])?;
+        says(lab.host(host), 1, &["reload"], &["no host would serve", "h3, h4", "--force"])?;
     }
     thread::sleep(Duration::from_secs(2));
     ensure!(all(1, 2), "half a refusal");
@@ -264,16 +264,11 @@ fn a_host_that_was_taken_out_by_a_slip_stays_by_the_next_apply() -> Result<()> {
     let lab = serving(3)?;
     let (connections, file) = (crowd(&lab)?, lab.host(1).definition_path().display().to_string());
     lab.host(1).write_definition(&only(&lab, &["h1", "h2"]))?;
-    says(lab.host(1), 0, &["apply", &file], &["hosts that leave: h3", "is active"])?;
+    says(lab.host(1), 0, &["apply", &file], &["removed hosts: h3", "is active"])?;
     // Somebody has begun to edit the file of h2.
     lab.host(2).write_definition(&only(&lab, &["h2"]))?;
     lab.host(1).write_definition(lab.definition())?;
-    says(
-        lab.host(1),
-        0,
-        &["apply", &file],
-        &["h3: ", "h2: an edit of the file was not in force", "is active"],
-    )?;
+    says(lab.host(1), 0, &["apply", &file], &["h3: ", "h2: the config file had local edits", "is active"])?;
     lab.wait_settled()?;
     ensure!(owns(lab.host(3)) > 0);
     connections.wait_unbroken("out and in", PATIENCE)
@@ -343,7 +338,7 @@ fn hosts_differ_in_their_own_keys() -> Result<()> {
     // A change of keys that concern one host alone is in force at once.
     let watch = ask(&lab)?;
     write(lab.host(1), own, 1)?;
-    says(lab.host(1), 0, &["reload"], &["in force", "only metrics has changed"])?;
+    says(lab.host(1), 0, &["reload"], &["is active", "only metrics has changed"])?;
     let lives = lab.hosts().iter().map(Host::incarnation).collect::<Result<Vec<_>>>()?;
     says(lab.host(1), 0, &["restart"], &["without interrupting traffic"])?;
     let heavier = || Ok(lab.hosts().iter().map(owns).eq([512, 256, 256]));

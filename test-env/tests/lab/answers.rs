@@ -205,11 +205,11 @@ fn another_host_answers_where_answers_to_arp_are_dropped() -> Result<()> {
         addr::CLUSTER_MAC
     );
     lab.switch().netns().run("nft", &[&inspect])?;
-    wait_all_warn(&lab, &[&format!("answers of {owner} to ARP do not arrive"), "answers in its place"])?;
+    wait_all_warn(&lab, &[&format!("ARP replies from {owner} do not reach"), "is replying on its behalf"])?;
     lab.router().ip(&format!("neigh flush to {} dev eth0", addr::VIP4))?;
     Prober::new(lab.clients(), 50, 0).udp()?.ensure_once("UDP")?;
     lab.switch().netns().run("nft", &["delete table bridge inspection"])?;
-    wait_no_warning(&lab, "do not arrive")
+    wait_no_warning(&lab, "do not reach")
 }
 
 /// The router has a static entry, or has learned the address from data: only one host gets the packets.
@@ -243,13 +243,13 @@ fn every_host_names_the_router_that_sends_to_one_host_alone() -> Result<()> {
 fn every_host_names_the_one_that_loses_a_part_of_its_frames() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     lab.switch().lose(&lab.host(2).port(), Way::From, What::Frames, 30)?;
-    wait_all_warn(&lab, &["a part of what h2 sends gets lost"])?;
+    wait_all_warn(&lab, &["some packets sent by h2 are being lost"])?;
     lab.switch().lose_nothing()?;
-    wait_no_warning(&lab, "gets lost")?;
+    wait_no_warning(&lab, "are being lost")?;
     // The switch port has too small an MTU.
     let port = "table bridge port { chain forward { type filter hook forward priority 0; iifname h2 meta length > 1450 drop; }; }";
     lab.switch().netns().run("nft", &[port])?;
-    wait_all_warn(&lab, &["a part of what h2 sends gets lost"])
+    wait_all_warn(&lab, &["some packets sent by h2 are being lost"])
 }
 
 /// An agent on a busy machine sends its probes late. That is no reason to look at a cable.
@@ -265,7 +265,7 @@ fn nobody_takes_an_agent_that_pauses_for_a_bad_cable() -> Result<()> {
     }
     for host in lab.hosts() {
         let problems = &host.status()?["problems"];
-        ensure!(!problems.to_string().contains("gets lost"), "{problems}");
+        ensure!(!problems.to_string().contains("are being lost"), "{problems}");
     }
     Ok(())
 }
@@ -297,7 +297,7 @@ fn hosts_without_ipv6_serve_ipv4() -> Result<()> {
 #[ignore = "needs root"]
 fn every_host_names_the_one_that_the_router_does_not_answer() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
-    let why = format!("the router {} does not answer h2", addr::ROUTER4);
+    let why = format!("router {} is not responding reliably to h2", addr::ROUTER4);
     for (from, to) in [("router", "h2"), ("h2", "router")] {
         let cut = format!(
             "table bridge bundle {{ chain forward {{ type filter hook forward priority 0; iifname {from} oifname {to} drop; }}; }}"

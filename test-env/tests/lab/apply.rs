@@ -19,7 +19,7 @@ fn a_definition_comes_into_force_on_all_hosts_or_on_none() -> Result<()> {
     let applied = lab.host(1).onemac(&["apply", &path])?;
     ensure!(applied.code == 0 && applied.stdout.contains("is active"), "{applied:?}");
     ensure!(
-        applied.stdout.starts_with("weights: h2 from 1 to 3\nclients that get another host: "),
+        applied.stdout.starts_with("weights: h2 from 1 to 3\nclients that move to another host: "),
         "{applied:?}"
     );
     let weighs = |weight: u32| -> Result<bool> {
@@ -44,7 +44,10 @@ fn a_definition_comes_into_force_on_all_hosts_or_on_none() -> Result<()> {
     definition.more = format!("on_event: [{}]\n", binary()?.display());
     fs::write(&file, definition.to_string())?;
     let refused = lab.host(1).onemac(&["apply", &path])?;
-    ensure!(refused.code == 1 && refused.stderr.contains("hosts take none from each other"), "{refused:?}");
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("does not accept that from another host"),
+        "{refused:?}"
+    );
     definition.more = String::new();
     // One host cannot take the definition, so the others return to theirs.
     let blocked = lab.host(3).definition_path().with_extension("new");

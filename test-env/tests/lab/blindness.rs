@@ -12,8 +12,8 @@ use serde_json::Value;
 const PATIENCE: Duration = Duration::from_secs(60);
 const EVERY: Duration = Duration::from_millis(100);
 
-const LOST: &str = "is blind: frames for the cluster MAC do not arrive there";
-const DROPPED: &str = "drops it before its firewall's input rules";
+const LOST: &str = "is not receiving VIP traffic";
+const DROPPED: &str = "is dropped there before the firewall's input chain";
 
 /// Commands that add a second device, by which the host may then send all packets, or all of one IP version.
 const BY_ANOTHER: &str = "ip link add uplink type veth peer name far; ip link set far up; ip link set uplink up; \

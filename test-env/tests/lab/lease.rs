@@ -39,7 +39,7 @@ fn hosts_with_a_slow_heartbeat_serve_and_miss_no_probes() -> Result<()> {
     // Time for more probes than are remembered.
     sleep(Duration::from_secs(20));
     let warnings = &lab.host(1).status()?["warnings"];
-    ensure!(!warnings.to_string().contains("cluster MAC"), "probes are missed: {warnings}");
+    ensure!(!warnings.to_string().contains("vip-traffic-not-received"), "probes are missed: {warnings}");
     ensure_served(&lab, "with a heartbeat of two seconds")
 }
 

@@ -14,7 +14,7 @@ use onemac_testkit::frames::{checksum, ethernet_ip, ip4};
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 2, 53);
 const PATIENCE: Duration = Duration::from_secs(30);
 const IGMP: u8 = 2;
-const LOST: &str = "h2 is blind: frames for the cluster MAC do not arrive there";
+const LOST: &str = "h2 is not receiving VIP traffic";
 
 /// Asks all machines for their groups, once; they may take a second to answer.
 fn ask(querier: &Netns, from: (&str, Ipv4Addr)) -> Result<()> {
@@ -159,7 +159,7 @@ fn a_linux_bridge_that_snoops_sends_to_the_ports_of_routers_alone() -> Result<()
     lab.wait_until("all say that nobody is reached", PATIENCE, || {
         for host in lab.hosts() {
             let status = host.status()?;
-            ensure!(warns_of(&status, "no host receives what the others send"), "{}", status["warnings"]);
+            ensure!(warns_of(&status, "no host receives the probes"), "{}", status["warnings"]);
         }
         Ok(true)
     })?;

@@ -124,7 +124,7 @@ fn the_last_host_with_a_working_server_is_not_taken_out() -> Result<()> {
     says(lab.host(1), 1, &["drain"], &refused)?;
     says(lab.host(1), 1, &["weight", "h1", "0"], &refused)?;
     says(lab.host(2), 1, &["drain", "--service", "pin"], &["h2 is the last one"])?;
-    says(lab.host(2), 0, &["drain"], &["nobody else may serve pin"])?;
+    says(lab.host(2), 0, &["drain"], &["no other host is configured to serve pin"])?;
     Ok(())
 }
 
@@ -340,7 +340,7 @@ fn a_host_that_was_taken_out_keeps_its_connections_while_others_start_anew() -> 
     let incarnation = third.incarnation()?;
     ask(&mut stream)?;
     for command in [&["restart"][..], &["resume"]] {
-        says(third, 1, command, &["h3 was taken out of the definition"])?;
+        says(third, 1, command, &["h3 was removed from the configuration"])?;
     }
     says(lab.host(1), 0, &["restart"], &[])?;
     std::thread::sleep(Duration::from_secs(5));
@@ -404,7 +404,12 @@ fn a_program_is_started_anew_in_the_same_life_or_not_at_all() -> Result<()> {
     let other_weight = lab.definition().to_string().replacen("weight: 1", "weight: 2", 1);
     ensure!(other_weight != lab.definition().to_string());
     std::fs::write(host.definition_path(), other_weight)?;
-    says(host, 2, &["restart"], &["not the definition in force", "onemac reload", "keeps running"])?;
+    says(
+        host,
+        2,
+        &["restart"],
+        &["differs from the active configuration", "onemac reload", "keeps running"],
+    )?;
     ensure!(host.status()?["run"] == after["run"]);
     host.write_definition(lab.definition())?;
 

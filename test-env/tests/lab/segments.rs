@@ -271,7 +271,7 @@ fn agents_that_would_collide_are_refused() -> Result<()> {
     let (code, said) = onemac(host, "b", "doctor other.yaml --host h1")?;
     ensure!(code == Some(1) && said.contains("eth0 has an agent already"), "{said}");
     refused("b", ("198.51.100.53", "192.0.2.53"), "already in another definition")?;
-    refused("b", ("198.51.100.11", "192.0.2.11"), "Give `gossip` another port")?;
+    refused("b", ("198.51.100.11", "192.0.2.11"), "choose a different `gossip` port")?;
     let ipvs = "backends: { method: direct, engine: ipvs, servers: [{ address: 198.51.100.21 }] }";
     refused("b", ("track: sessions", ipvs), "set `engine: nft`")?;
     refused("too-long", ("", ""), "1 to 7")?;

@@ -142,6 +142,8 @@ impl Node {
         }
         self.ready.clear();
         self.cluster = staged.cluster.clone();
+        // The caller supplies the new config's generation.
+        self.extras.remove(&self.me);
         self.connections.follow = staged.follow.clone();
         // A service that is new takes nothing here if all were drained, or all those whose traffic it takes.
         let from = |s: &String| staged.sources.get(s).filter(|from| !from.is_empty());

@@ -10,6 +10,7 @@ use super::membership::Peer;
 use super::{Broken, Node, Phase};
 use crate::health::{Health, Rules};
 use crate::report::HostState;
+use crate::service::Service;
 use crate::time::{Time, Timing};
 
 /// Least number of heartbeats in a row for which a host must be sound.
@@ -51,7 +52,49 @@ impl Node {
     pub fn wants_answers(&self, now: Time) -> bool {
         self.cluster.hosts.len() > 1
             && self.phase != Phase::Left
+            && !self.serves_alone()
             && !self.is_answered_within(now, self.answer_time())
+    }
+
+    /// The peers that may be running and do not acknowledge this host in time, each with the time when it was last heard.
+    pub fn unresponsive_peers(&self, now: Time) -> impl Iterator<Item = (&str, Time)> {
+        let is_late = move |p: &&Peer| p.basis.is_none_or(|basis| now.since(basis) > self.answer_time());
+        self.present(now).filter(is_late).map(|p| (p.report.host.as_str(), p.heard))
+    }
+
+    /// The last [`super::Input::Reached`], as long as it matters.
+    pub fn reached(&self) -> Option<bool> {
+        self.answered
+    }
+
+    /// Whether this host serves and no peer is alive.
+    pub(super) fn serves_alone(&self) -> bool {
+        self.serves() && !self.peers.values().any(|p| p.alive)
+    }
+
+    /// Whether a peer is serving that may serve this service, passes its check and receives VIP traffic.
+    pub fn peer_can_serve(&self, service: &str) -> bool {
+        let Some(service) = self.cluster.service(service) else { return false };
+        self.peers.values().filter(|p| p.alive).map(|p| &p.report).any(|report| {
+            report.state.serves()
+                && !report.blind
+                && !report.ill.contains_key(&service.name)
+                && service.may_run_on(&self.cluster, &report.host)
+        })
+    }
+
+    /// Ends the damping of a host whose network has recovered, if it could serve a service that no peer can.
+    pub(super) fn end_damping_if_needed(&mut self, now: Time) {
+        let is_needed = |service: &Service| {
+            service.may_run_on(&self.cluster, &self.me)
+                && !self.ill.contains_key(&service.name)
+                && !self.peer_can_serve(&service.name)
+        };
+        let is_damped = self.soundness.is_held(now) || self.seeing.is_held(now);
+        if is_damped && !self.is_unanswered() && self.cluster.services.iter().any(is_needed) {
+            self.soundness.end_pause(now);
+            self.seeing.end_pause(now);
+        }
     }
 
     /// Time limit for a prompt answer: two heartbeats, and half of one for the answer.
@@ -68,8 +111,7 @@ impl Node {
     /// Drops the result of other machines unless the hosts' answers are late. A host that serves alone drops it too: no other
     /// could take over, so it goes on when the router falls silent.
     fn forget_answers(&mut self, now: Time) {
-        let is_last = self.serves() && !self.peers.values().any(|p| p.alive);
-        if is_last || self.is_answered_within(now, self.answer_time()) {
+        if self.serves_alone() || self.is_answered_within(now, self.answer_time()) {
             self.answered = None;
         }
     }

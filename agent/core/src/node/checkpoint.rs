@@ -122,11 +122,21 @@ impl Node {
         (self.view_seq, self.whole_seq) = (seq_limit + 1, seq_limit + 1);
         // The last agent may have heard a majority until now.
         self.majority_heard = now;
+        if members.len() < self.cluster.hosts.len() {
+            self.checkpoint_unproven_until = Some(now + self.timing.expiry());
+        }
         self.view = Some(View::new(&self.cluster, members));
         self.settle_tables();
         self.view_stale = true;
         self.outbox.tell_all();
         self.note(Event::Resumed { incarnation });
+    }
+
+    /// Whether a host may be serving that the checkpoint does not list, because it joined while no checkpoint could be written.
+    /// After an expiry that host has been heard, or its lease is over.
+    pub(super) fn may_have_missed_a_join(&mut self, now: Time) -> bool {
+        self.checkpoint_unproven_until.take_if(|until| now >= *until);
+        self.checkpoint_unproven_until.is_some() && !self.view_has_all()
     }
 
     /// Whether this agent continues the incarnation of another, and has sent its first report within this time, of a lease at most.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Checkpoint, ConntrackScan, Event, Staged};
 use crate::findings::Findings;
-use crate::report::{Claims, Heard, More, Part, Report, Stamp};
+use crate::report::{Claims, Extras, Heard, More, Part, Report, Stamp};
 use crate::sight::Sight;
 use crate::slice_states::SliceStates;
 use crate::time::Time;
@@ -126,9 +126,16 @@ pub enum Input {
         /// The machine's MAC address.
         by: Option<[u8; 6]>,
     },
-    /// Whether machines outside the cluster still answer this host; `None` if there are none to ask. Wanted while
+    /// Whether this host's own network path works; `None` if that is unknown. Wanted while
     /// [`Node::wants_answers`](super::Node::wants_answers).
     Reached(Option<bool>),
+    /// A host's [`Extras`] have changed. They apply from its next report on.
+    Extras {
+        /// The host; it may be this one.
+        host: String,
+        /// The new values.
+        extras: Extras,
+    },
     // Recordings store an input's position in this list, so append new ones.
 }
 

@@ -184,7 +184,9 @@ impl Node {
     pub(super) fn end_deaf_incarnation(&mut self, now: Time) -> bool {
         let hears_nothing = || {
             let long = |p: &&Peer| p.alive && now >= p.back + self.timing.silence();
-            now >= self.ears + self.timing.silence() && self.peers.values().filter(long).count() >= 2
+            let silent = now.since(self.ears);
+            silent >= self.timing.silence() && self.peers.values().filter(long).count() >= 2
+                || silent >= self.isolation_limit() && self.serves_alone() && self.cluster.hosts.len() > 1
         };
         let deaf =
             !self.broken(Broken::DeafGoesOn) && !self.deaf && (self.is_unanswered() || hears_nothing());
@@ -203,6 +205,12 @@ impl Node {
         self.was_in_trouble(now);
         self.start_over(now);
         true
+    }
+
+    /// Time after which a host that serves alone stops if it receives no frame at all. Its peer may be running and standing by for
+    /// it. The time is long because a network can also be idle, and the first client then waits while this host rejoins.
+    pub fn isolation_limit(&self) -> Duration {
+        (self.timing.expiry() * 12).max(Duration::from_secs(10))
     }
 
     fn take_in(&mut self, peer: Peer) {
@@ -321,7 +329,8 @@ impl Node {
     /// Marks the hosts that have been silent for too long.
     pub(super) fn expire(&mut self, now: Time) {
         let expiry = self.expiry();
-        self.unauthenticated.retain(|_, &mut at| now.since(at) < expiry + UNAUTHENTICATED_INTERVAL);
+        self.unauthenticated
+            .retain(|_, other| now.since(other.last_heard) < expiry + UNAUTHENTICATED_INTERVAL);
         self.serve_apart.retain(|_, &mut at| now.since(at) < expiry + UNAUTHENTICATED_INTERVAL);
         self.expire_foreign(now);
         self.expire_outsiders(now);
@@ -380,10 +389,8 @@ impl Node {
         if self.listens_for_outsiders(now, since) {
             return Some(HoldReason::Listening { missing });
         }
-        if !missing.is_empty() && others().all(|h| !self.hears(h)) && !self.unauthenticated.is_empty() {
-            return Some(HoldReason::Secret { hosts: self.unauthenticated.keys().cloned().collect() });
-        }
-        let together = self.peers.values().any(|p| p.alive && p.report.part() == Part::Serves);
+        // A host of this cluster that serves explains the replies, even if our config does not name it.
+        let together = self.all_living().any(|report| report.part() == Part::Serves);
         if let Some(mac) = self.answered_by.filter(|_| !together) {
             // A host of this name with another secret proves nothing by itself: another cluster may use the same names.
             let apart = missing.iter().filter(|h| self.serve_apart.contains_key(*h));
@@ -392,6 +399,9 @@ impl Node {
                 true => HoldReason::AddressTaken { mac },
                 false => HoldReason::Secret { hosts },
             });
+        }
+        if let Some(hold) = self.wait_for_other_secret(now, &missing) {
+            return Some(hold);
         }
         let is_one_of_us = |report: &Report| report.definition == self.cluster.definition;
         let present = |h: &String| *h == self.me || self.living(h).is_some_and(is_one_of_us);

@@ -36,6 +36,7 @@ mod orphans;
 mod outbox;
 mod parties;
 mod policy;
+mod secrets;
 mod sight;
 mod status;
 #[cfg(test)]
@@ -69,11 +70,12 @@ pub use self::orphans::PAUSE_MAX as ASK_PAUSE_MAX;
 use self::outbox::Outbox;
 use self::parties::Outsider;
 pub use self::policy::Partition;
+use self::secrets::OtherSecret;
 pub use self::status::{HostStatus, ServiceStatus, Status};
 use self::versions::Foreign;
 use crate::findings::Findings;
 use crate::health::Health;
-use crate::report::{Claims, More, Stamp};
+use crate::report::{Claims, Extras, More, Stamp};
 use crate::sight::Sight;
 use crate::slice_states::SliceStates;
 use crate::slices::SliceSet;
@@ -134,13 +136,14 @@ pub struct Node {
     peers: BTreeMap<String, Peer>,
     /// Facts that other hosts add to their reports.
     more: BTreeMap<String, More>,
+    extras: BTreeMap<String, Extras>,
     /// Hosts of this cluster that our definition does not name.
     outsiders: BTreeMap<String, Outsider>,
     /// This agent has served since the link came up, so it has heard all living hosts.
     has_served: bool,
     /// The last agent has crashed and this one has not served yet: other hosts' agents may have crashed as well.
     follows_crash: bool,
-    unauthenticated: BTreeMap<String, Time>,
+    unauthenticated: BTreeMap<String, OtherSecret>,
     /// Configured hosts that serve with another secret, with the time when that was last heard.
     serve_apart: BTreeMap<String, Time>,
     /// The machine that answers for a shared address, while this host joins.
@@ -212,6 +215,8 @@ pub struct Node {
     staged: Option<Box<Staged>>,
     /// The definition by which we served before this one, and when we left it; kept for an expiry.
     left_definition: Option<(DefinitionId, Time)>,
+    /// Until when the member list of the checkpoint that this agent resumed from may be outdated.
+    checkpoint_unproven_until: Option<Time>,
     saved_checkpoint: Option<Box<Checkpoint>>,
     /// Checkpoint for an agent that comes back after a leave in which no host took over.
     left_behind: Option<Box<Checkpoint>>,
@@ -308,19 +313,22 @@ impl Node {
                 self.view_stale |= self.speaks(&host) != more.speaks;
                 return drop(self.more.insert(host, more));
             }
+            Input::Extras { host, extras } => return self.extras.extend([(host, extras)]),
             _ => {}
         }
         self.last_step = now;
         self.excuse(gap);
         let hears = matches!(input, Input::Heard(_));
         match input {
-            Input::Tick | Input::Renewed { .. } | Input::Sent { .. } | Input::More { .. } => {}
+            Input::Tick
+            | Input::Renewed { .. }
+            | Input::Sent { .. }
+            | Input::More { .. }
+            | Input::Extras { .. } => {}
             Input::Frame => self.hear_frame(now),
             Input::Heard(reports) => reports.into_iter().for_each(|report| self.hear(now, report)),
             Input::Committed { change, ok } => self.committed(now, change, ok),
-            Input::Unauthenticated { host } => {
-                self.unauthenticated.insert(host, now);
-            }
+            Input::Unauthenticated { host } => self.hear_other_secret(now, host),
             Input::ServesApart { host } => {
                 self.serve_apart.insert(host, now);
             }
@@ -475,6 +483,7 @@ impl Node {
         self.expire(now);
         self.look_for_majority(now);
         if beat {
+            self.end_damping_if_needed(now);
             self.judge_sight(now);
             self.judge_soundness(now);
         }
@@ -503,7 +512,7 @@ impl Node {
                 self.lease.sent(now);
             }
         }
-        let backed = self.renew_lease(now) && self.may_decide(now);
+        let backed = self.renew_lease(now) && self.may_decide(now) && !self.may_have_missed_a_join(now);
         // Tables of many hosts are slow to compute, and when many hosts change at once no view lasts.
         let lasts = beat && self.view_seq <= self.before_beat;
         if beat {

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::handover::relayed;
 use super::{Action, LARGE, Node, Phase, Recipients};
-use crate::report::{Claims, More, Report, SPEAKS};
+use crate::report::{Claims, Extras, More, Report, SPEAKS};
 use crate::slice_states;
 use crate::slices::SliceSet;
 
@@ -152,6 +152,11 @@ impl Node {
     pub fn more_of(&self, host: &str) -> &More {
         static NOTHING: More = More::nothing();
         self.more.get(host).unwrap_or(&NOTHING)
+    }
+
+    /// The facts of protocol 9 about a host.
+    pub fn extras_of(&self, host: &str) -> Extras {
+        self.extras.get(host).copied().unwrap_or_default()
     }
 }
 

@@ -1,7 +1,8 @@
 //! Hosts with different definitions: the choice of the one to serve by.
 //!
-//! Hosts of one definition are a party. The party with more living hosts serves; of equal ones, the party that serves already. So
-//! a host with an old file waits for the others, whether that file names them or not.
+//! Hosts with the same config form a party. A party whose config another party has superseded ([`Generation`]) does not serve. Of
+//! the others, the one with more living hosts serves; of equal ones, the one that serves already. So a host with an old file waits
+//! for the others, whether that file names them or not.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -11,12 +12,16 @@ use alloc::vec::Vec;
 use serde::Serialize;
 
 use super::{Event, HoldReason, Node};
+use crate::generation::Generation;
 use crate::report::{HostState, Part, Report, Stamp};
 use crate::time::Time;
 use crate::view::DefinitionId;
 
 /// The first protocol whose hosts wait for others that their definition does not name.
 const WAITS: u8 = 8;
+
+/// The first protocol whose hosts compare generations.
+const ORDERS: u8 = 9;
 
 /// Number of heartbeats after its first frame until another host's report is understood: each has to hear the other first.
 const UNDERSTOOD: u32 = 4;
@@ -114,13 +119,34 @@ impl Node {
         let serves = |party: &[&Report]| party.iter().any(|report| report.part() == Part::Serves);
         let with_us: Vec<&Report> = alive.iter().filter(|r| r.definition == ours).copied().collect();
         let (we_serve, our_size) = (self.serves() || serves(&with_us), 1 + with_us.len());
-        let wins = |(id, party): &(DefinitionId, Vec<&Report>)| {
+        // All hosts must apply the same rule, or each party could wait for another.
+        let all_compare = alive.iter().all(|report| self.speaks(&report.host) >= ORDERS);
+        let generation = |party: &[&Report]| self.newest_generation(party.iter().map(|report| &report.host));
+        let our_generation = generation(&with_us).max(self.extras_of(&self.me).generation);
+        let all: Vec<Generation> =
+            parties.values().map(|party| generation(party)).chain([our_generation]).flatten().collect();
+        let is_current = |generation: Option<Generation>| {
+            !all_compare || generation.is_none_or(|it| !all.iter().any(|other| other.supersedes(it)))
+        };
+        let our_rank = (is_current(our_generation), our_size, we_serve, ours);
+        let wins = |(id, party): &(&DefinitionId, &Vec<&Report>)| {
             let they_serve = serves(party);
             let may_win = they_serve || !we_serve;
-            may_win && (party.len(), they_serve, *id) > (our_size, we_serve, ours)
+            may_win && (is_current(generation(party)), party.len(), they_serve, **id) > our_rank
         };
-        let (_, winner) = parties.into_iter().find(wins)?;
+        let (_, winner) = parties.iter().find(wins)?;
         Some(winner.iter().map(|report| report.host.clone()).collect())
+    }
+
+    fn newest_generation<'a>(&self, hosts: impl Iterator<Item = &'a String>) -> Option<Generation> {
+        hosts.filter_map(|host| self.extras_of(host).generation).max()
+    }
+
+    /// The known generations of the other living hosts, each with whether that host has our config.
+    pub fn generations(&self) -> impl Iterator<Item = (Generation, bool)> {
+        self.all_living().filter_map(|report| {
+            Some((self.extras_of(&report.host).generation?, report.definition == self.cluster.definition))
+        })
     }
 
     /// Gives way to a larger party that serves by another definition; starts over if a newer version of the protocol serves too.

@@ -83,8 +83,8 @@ impl Node {
             };
             let has_clients = || other.report.sight.arrival == Arrival::Clients;
             match self.sight.arrival {
-                // The others' probes are on the wire, and this host itself drops them.
-                Arrival::Dropped => sees(&self.me) || sees_third(),
+                // This host drops the others' probes, or cannot reply to clients. Then its own probes may be lost too.
+                Arrival::Dropped => sees(&self.me) || sees_third() || has_clients(),
                 Arrival::Unknown => sees_third(),
                 Arrival::Nothing => sees_third() || sees(&self.me) && has_clients(),
                 Arrival::Clients | Arrival::Filtered => false,

@@ -120,8 +120,8 @@ impl Agent {
             Ok(Effect::Core(input, mut said)) => {
                 if self.requests.is_stopped && matches!(input, Input::Resume { .. }) {
                     // A stop cannot be revoked. A start queued behind it follows at once when this agent ends.
-                    said += "; systemd ends this agent all the same when its time is over: run `systemctl start onemac` now, and \
-                             it starts the next one at once";
+                    said += "; systemd will still stop this agent when its stop timeout expires, so run `systemctl start \
+                         onemac` now to have it started again immediately";
                 }
                 self.handle(now, input);
                 Ok(said)
@@ -144,7 +144,9 @@ impl Agent {
             self.outputs.push_back(match command {
                 Some(command) => Output::Command(host, id, command),
                 None => {
-                    let why = format!("{host} does not answer; `onemac status` shows whether it has done it");
+                    let why = format!(
+                        "{host} did not respond; check `onemac status` to see whether the command took effect"
+                    );
                     Output::Answer(Asker::Operator(id), Err(Refusal::Failed(why)))
                 }
             });
@@ -166,20 +168,20 @@ impl Agent {
             Read::OwnKeys(keys) => {
                 self.outputs.push_back(Output::InForce(None));
                 return format!(
-                    "the new definition is in force; only {keys} has changed, which concerns this host alone"
+                    "the new configuration is active; only {keys} has changed, which affects only this host"
                 );
             }
         };
         self.handle(now, input);
         let waits =
-            |when: &str| format!("the new definition has been read; it comes into force when {when}{costs}");
+            |when: &str| format!("the new configuration is loaded and will become active when {when}{costs}");
         match self.staged() {
-            None if self.definition() == before => format!("the definition has not changed{costs}"),
-            None => format!("the new definition is in force{costs}"),
-            Some((_, hosts)) if hosts.is_empty() => waits("this host has heard who lives"),
+            None if self.definition() == before => format!("the configuration has not changed{costs}"),
+            None => format!("the new configuration is active{costs}"),
+            Some((_, hosts)) if hosts.is_empty() => waits("this host has joined the cluster"),
             Some((_, hosts)) => {
                 let hosts = hosts.into_iter().collect::<Vec<_>>().join(", ");
-                format!("{}{RUN_RELOAD}{hosts}", waits("every living host has read it"))
+                format!("{}{RUN_RELOAD}{hosts}", waits("all running hosts have loaded it"))
             }
         }
     }
@@ -187,12 +189,13 @@ impl Agent {
     /// Fails if another agent could not continue this incarnation by the file. The new program itself refuses an unreadable one.
     pub fn ensure_restartable(&self, now: Time, file: Option<Definition>) -> Result<(), Refusal> {
         if self.lease_until.is_none_or(|until| until <= now) {
-            let why = "this host serves nobody at this moment: use `systemctl restart onemac`, which costs no client anything";
+            let why = "this host is not serving, so it cannot restart in place; use `systemctl restart onemac`, which \
+                 will not affect any clients";
             return Err(Refusal::Failed(why.into()));
         }
         self.definitions.ensure_member().map_err(Refusal::Failed)?;
         if self.state() == HostState::Leaving {
-            let why = "this host is leaving, and its agent ends by itself: run `onemac resume` first if it is to stay";
+            let why = "this host is leaving the cluster and its agent is about to exit; run `onemac resume` first to keep it";
             return Err(Refusal::Failed(why.into()));
         }
         file.map_or(Ok(()), |file| self.definitions.ensure_in_force(&self.node, file))

@@ -16,8 +16,8 @@ pub fn ensure_served(
     let lost = unserved(new, &runs).into_iter().find(|(service, _)| !before.contains_key(service));
     let Some((service, hosts)) = lost else { return Ok(()) };
     Err(format!(
-        "nobody would serve {service}: by this file its hosts are {}, and no agent runs there; nothing was changed. Start one of \
-         them first; if nobody is to serve it, run `onemac reload --force`",
+        "no host would serve {service}: the new file assigns it to {}, where no agent is running; nothing was changed. \
+         Start one of those hosts first, or run `onemac reload --force` to accept the outage",
         hosts.join(", ")
     ))
 }
@@ -35,8 +35,9 @@ pub fn ensure_majority(
         return Ok(());
     }
     Err(format!(
-        "of {} hosts only {} can be heard, and this file makes them a majority: if the others run behind a cut network, both sides \
-         would serve; nothing was changed. Reconnect the others first; if they are switched off, run `onemac reload --force`",
+        "of {} hosts, only {} can be reached, and the new file would give them a quorum. If the others are running behind \
+         a network partition, both sides would serve (split brain); nothing was changed. Restore connectivity first, or \
+         run `onemac reload --force` if the other hosts are switched off",
         before.len(),
         running.join(", ")
     ))
@@ -82,8 +83,8 @@ pub fn ensure_reloadable(
         let heir = new.hosts.iter().find(|new| new.gossip == known.gossip && new.name != known.name);
         if let Some(heir) = heir.filter(|_| runs(&known.name)) {
             return Err(format!(
-                "{0} has the gossip address of {1}, whose connections would break; nothing was changed. Take {1} out of the file \
-                 first, reload, and wait until its agent has ended",
+                "{0} would take over the gossip address of {1}, breaking its connections; nothing was changed. First \
+                 remove {1} from the file, reload, and wait for its agent to exit",
                 heir.name, known.name
             ));
         }
@@ -98,18 +99,19 @@ pub fn ensure_reloadable(
     Err(match moved.filter(|moved| *moved != me) {
         _ if keys.is_empty() => return Ok(()),
         Some(moved) => format!(
-            "{moved} runs at its former address, and connections live there; nothing was changed. Stop its agent (`systemctl stop \
-             onemac` there), then repeat this"
+            "{moved} is still running at its old gossip address and may have connections; nothing was changed. Run \
+             `systemctl stop onemac` there, then try again"
         ),
         // `auto` derives the MAC from the first shared address.
         None if keys.iter().any(|key| key == "mac") => format!(
-            "with the new file the cluster MAC would change, which a running cluster cannot do; nothing was changed. To keep the \
-             present one, write `mac: {}`. To change it, stop every agent, then start them with the new file",
+            "the new file would change the cluster MAC, which is not possible while the cluster is running; nothing was \
+             changed. To keep the current one, set `mac: {}`. To change it, stop all agents and start them with the new \
+             file",
             in_force.mac
         ),
         None => format!(
-            "{} cannot change while the cluster runs; nothing was changed. Copy the file to every host, then run `systemctl \
-             restart onemac` on one after the other",
+            "{} cannot be changed by a reload; nothing was changed. Copy the file to every host, then run `systemctl \
+             restart onemac` on each in turn",
             keys.join(", ")
         ),
     })
@@ -158,15 +160,24 @@ pub fn ensure_no_new_commands(ours: &Definition, theirs: &Definition) -> Result<
     match commands(theirs).into_iter().find(|command| !known.contains(command)) {
         None => Ok(()),
         Some(command) => Err(format!(
-            "the definition has a new command, `{}`, and hosts take none from each other: copy the file to this host and run `onemac \
-             reload` here",
+            "the config has a new command, `{}`, or runs it with other privileges. For security, a host does not accept that from \
+             another host: copy the file to this host and run `onemac reload` here",
             command.0.join(" ")
         )),
     }
 }
 
-/// Returns the commands of a definition, each with its user.
-fn commands(definition: &Definition) -> BTreeSet<(&[String], Option<&String>)> {
+/// How a command is run, which determines its privileges.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Role<'a> {
+    /// As a health check, by this user or by the unprivileged default one.
+    Check(Option<&'a String>),
+    /// As `on_event`, by the agent's own user.
+    Hook,
+}
+
+/// Returns the commands of a config.
+fn commands(definition: &Definition) -> BTreeSet<(&[String], Role<'_>)> {
     let checks = definition.services.iter().flat_map(|service| {
         let of_servers = service.backends.iter().flat_map(|backends| {
             backends.check.iter().chain(backends.servers.iter().filter_map(|server| server.check.as_ref()))
@@ -174,11 +185,11 @@ fn commands(definition: &Definition) -> BTreeSet<(&[String], Option<&String>)> {
         service.check.iter().chain(of_servers)
     });
     let commands = checks.filter_map(|check| match &check.kind {
-        CheckKind::Exec { command, user, .. } => Some((command.as_slice(), user.as_ref())),
+        CheckKind::Exec { command, user, .. } => Some((command.as_slice(), Role::Check(user.as_ref()))),
         _ => None,
     });
     commands
-        .chain([(definition.on_event.as_slice(), None)])
+        .chain([(definition.on_event.as_slice(), Role::Hook)])
         .filter(|(command, _)| !command.is_empty())
         .collect()
 }
@@ -241,6 +252,7 @@ mod tests {
         );
         for (ours, theirs, taken) in [
             (&check, &as_root, false),
+            (&check, &parse("on_event: [/bin/true]\n"), false),
             (&none, &of_a_server, false),
             (&none, &none, true),
             (&page, &none, true),

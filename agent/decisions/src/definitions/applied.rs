@@ -38,6 +38,17 @@ impl Applied {
         (self.text, self.name) = (text.into(), new.whole);
     }
 
+    /// Returns what must survive a reboot. The text is left out, because the config file has it and may hold credentials.
+    pub fn without_text(&self) -> Applied {
+        let is_pending = !self.away.is_empty();
+        if is_pending { Applied { text: String::new(), ..self.clone() } } else { Applied::default() }
+    }
+
+    /// Restores the text after a reboot, if the config file is still the applied one.
+    pub fn with_text(self, text: String, file: &Named) -> Applied {
+        if file.whole == self.name { Applied { text, ..self } } else { Applied::default() }
+    }
+
     /// Forgets the hosts that have returned with another definition than a replaced one, and returns those that need the text now.
     pub fn returned(&mut self, node: &Node, in_force: &Named) -> Vec<String> {
         let is_former = |host: &String| node.living(host).map(|r| self.former.contains(&r.definition));

@@ -15,8 +15,8 @@ pub fn describe(before: &Definition, after: &Definition) -> Vec<String> {
     let hosts = |of: &Definition, not: &Definition| {
         of.hosts.iter().map(|h| h.name.clone()).filter(|name| not.host(name).is_none()).collect()
     };
-    tell("hosts that join", hosts(after, before));
-    tell("hosts that leave", hosts(before, after));
+    tell("added hosts", hosts(after, before));
+    tell("removed hosts", hosts(before, after));
     let weighed = after.hosts.iter().filter_map(|host| {
         let was = before.host(&host.name)?.weight;
         (was != host.weight).then(|| format!("{} from {was} to {}", host.name, host.weight))
@@ -24,13 +24,16 @@ pub fn describe(before: &Definition, after: &Definition) -> Vec<String> {
     tell("weights", weighed.collect());
     let (old, new) = (services(before), services(after));
     let (kept, added): (Vec<String>, _) = new.iter().cloned().partition(|name| old.contains(name));
-    tell("new services", added);
-    tell("services that end", old.iter().filter(|name| !new.contains(name)).cloned().collect());
+    tell("added services", added);
+    tell("removed services", old.iter().filter(|name| !new.contains(name)).cloned().collect());
     let changed = kept.iter().filter(|name| before.service(name) != after.service(name));
     tell("changed services", changed.cloned().collect());
     let digests = |definition: &Definition| keys::digests(&definition.to_yaml(), &[0; 32]);
     let other = keys::differing(&digests(before), &digests(after)).into_iter();
-    tell("other keys", other.filter(|key| !["hosts", "services"].contains(key)).map(Into::into).collect());
+    tell(
+        "other changed keys",
+        other.filter(|key| !["hosts", "services"].contains(key)).map(Into::into).collect(),
+    );
     let moves = kept.iter().filter_map(|service| {
         let all = |of: &Definition| {
             table(of, service, &of.hosts.iter().map(|h| h.name.clone()).collect::<Vec<_>>())
@@ -39,7 +42,7 @@ pub fn describe(before: &Definition, after: &Definition) -> Vec<String> {
         let moved = (0..after.slices).filter(|slice| from.owner(*slice) != to.owner(*slice)).count();
         (moved > 0).then(|| format!("{} % of {service}", (moved * 100).div_ceil(after.slices as usize)))
     });
-    tell("clients that get another host", moves.collect());
+    tell("clients that move to another host", moves.collect());
     lines
 }
 
@@ -53,7 +56,7 @@ pub fn breaks(before: &Follow, after: &Follow, sources: &Sources) -> String {
     match lost.is_empty() {
         true => String::new(),
         false => format!(
-            "; open connections to ports that {} loses break, unless you write `- {{ name: default }}` under `services` before",
+            "; open connections to the ports that {} loses will break, unless you first add `- {{ name: default }}` to `services`",
             lost.join(", ")
         ),
     }
@@ -80,12 +83,12 @@ mod tests {
         assert_eq!(describe(&before, &before), [""; 0]);
         let after = parse(&[3, 1], "on_event: [/bin/true]\nservices: [{ name: web, ports: [80] }]");
         let lines = [
-            "hosts that join: h1",
+            "added hosts: h1",
             "weights: h0 from 1 to 3",
-            "new services: web",
-            "services that end: mail",
-            "other keys: on_event",
-            "clients that get another host: 25 % of default",
+            "added services: web",
+            "removed services: mail",
+            "other changed keys: on_event",
+            "clients that move to another host: 25 % of default",
         ];
         assert_eq!(describe(&before, &after), lines);
     }

@@ -22,11 +22,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use onemac_core::node::{LARGE, Recipients};
-use onemac_core::report::{HostState, More, Report, Stamp};
+use onemac_core::report::{HostState, Report, Stamp};
 use onemac_core::time::Time;
 
 pub use self::body::Run;
 use self::body::{Body, Digest, digest};
+pub use self::extension::Additions;
 pub use self::heartbeat::{HEARTBEAT, PIECE};
 use self::heartbeat::{HEARTBEAT_WITH_BODY, Heartbeat, MISSING_MAX, Missing, tag};
 use self::peer::Peer;
@@ -74,7 +75,7 @@ pub enum Via<'a> {
 #[derive(Debug, Default)]
 pub struct Received {
     /// The sender's additions to its reports, if they have changed. The core gets them first.
-    pub more: Option<More>,
+    pub more: Option<Additions>,
     /// Message for the core.
     pub message: Option<Message>,
     /// Messages to send at once.
@@ -185,7 +186,12 @@ impl Exchange {
     }
 
     /// Makes the messages for a report; `None` if it is too large.
-    pub fn send(&mut self, now: Time, (report, more): (&Report, &More), to: &Recipients) -> Option<Outgoing> {
+    pub fn send(
+        &mut self,
+        now: Time,
+        (report, more): (&Report, &Additions),
+        to: &Recipients,
+    ) -> Option<Outgoing> {
         let all = *to == Recipients::All;
         // An agent without time to send has none to receive: missing messages may wait in its sockets.
         if now.since(self.last_sent) > self.interval * 3 / 2 {
@@ -252,7 +258,7 @@ impl Exchange {
     }
 
     /// Returns the heartbeat's changes for this report, with a new body if need be.
-    fn changes(&mut self, report: &Report, more: &More) -> Option<Vec<u8>> {
+    fn changes(&mut self, report: &Report, more: &Additions) -> Option<Vec<u8>> {
         let mut runs: Vec<Run> = self.peers.values().filter_map(|peer| peer.run).collect();
         runs.sort_unstable();
         let runs = extension::join(runs, more);

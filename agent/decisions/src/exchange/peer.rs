@@ -1,11 +1,11 @@
 //! Messages received from another host.
 
-use onemac_core::report::{Heard, More, Stamp};
+use onemac_core::report::{Heard, Stamp};
 use onemac_core::time::Time;
 
 use super::Via;
 use super::body::{Body, Digest, Run};
-use super::extension;
+use super::extension::{self, Additions};
 use super::heartbeat::{Heartbeat, Missing, tag};
 use super::pieces::Partial;
 use crate::message::CONTENT_MAX;
@@ -23,7 +23,7 @@ pub struct Peer {
     pub run: Option<Run>,
     pub body: Option<Body>,
     /// Additions to its reports that the core knows.
-    told: Option<More>,
+    told: Option<Additions>,
     /// Whether a body has come since.
     has_new_body: bool,
     pub partial: Option<Partial>,
@@ -115,7 +115,7 @@ impl Peer {
     }
 
     /// Returns the additions to the host's reports, if the core does not know them yet.
-    pub fn news_of_more(&mut self) -> Option<More> {
+    pub fn news_of_more(&mut self) -> Option<Additions> {
         let body = self.body.as_ref().filter(|_| std::mem::take(&mut self.has_new_body))?;
         let more = extension::of(&body.runs);
         (self.told.as_ref() != Some(&more)).then(|| self.told.insert(more).clone())

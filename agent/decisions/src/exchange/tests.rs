@@ -96,8 +96,7 @@ impl Net {
     fn heartbeat_of(&mut self, n: usize, to: &Recipients) {
         self.reports[n].stamp.seq += 1;
         let report = self.reports[n].clone();
-        let outgoing =
-            self.hosts[n].send(at(self.now), (&report, &More { speaks: 8, ..More::default() }), to).unwrap();
+        let outgoing = self.hosts[n].send(at(self.now), (&report, &additions()), to).unwrap();
         for message in outgoing.messages {
             assert!(message.len() <= CONTENT_MAX, "{}", message.len());
             if outgoing.broadcast {
@@ -332,9 +331,7 @@ fn a_body_goes_at_once_to_the_first_who_asks_and_with_the_next_heartbeat_to_all(
     for n in 1..8 {
         net.reports[n].stamp.seq += 1;
         let report = net.reports[n].clone();
-        net.hosts[n]
-            .send(at(net.now), (&report, &More { speaks: 8, ..More::default() }), &Recipients::All)
-            .unwrap();
+        net.hosts[n].send(at(net.now), (&report, &additions()), &Recipients::All).unwrap();
         let mut beat = net.hosts[n].heartbeat.clone().unwrap();
         beat.missing = vec![(tag, Missing::Body)];
         let heard = net.hosts[0].receive(at(net.now), Via::Frame, &beat.write(&name(n), HEARTBEAT)).unwrap();
@@ -345,9 +342,7 @@ fn a_body_goes_at_once_to_the_first_who_asks_and_with_the_next_heartbeat_to_all(
         stamp: Stamp { seq: net.reports[0].stamp.seq + 1, ..net.reports[0].stamp },
         ..net.reports[0].clone()
     };
-    let outgoing = net.hosts[0]
-        .send(at(net.now), (&report, &More { speaks: 8, ..More::default() }), &Recipients::All)
-        .unwrap();
+    let outgoing = net.hosts[0].send(at(net.now), (&report, &additions()), &Recipients::All).unwrap();
     let digest = net.hosts[0].body.as_ref().unwrap().digest;
     let (header, rest) = Header::read(&outgoing.messages[0]).unwrap();
     let (beat, body) = Heartbeat::read(&header, &rest[1..]).unwrap();
@@ -386,7 +381,7 @@ fn anti_entropy_brings_a_body_and_no_sign_of_life() {
     net.now += INTERVAL_MS;
     let report = net.reports[0].clone();
     let spread = net.hosts[0]
-        .send(at(net.now), (&report, &More { speaks: 8, ..More::default() }), &Recipients::All)
+        .send(at(net.now), (&report, &additions()), &Recipients::All)
         .unwrap()
         .anti_entropy
         .unwrap();
@@ -497,10 +492,7 @@ fn the_largest_report_of_the_largest_definition_goes_through_in_pieces_in_any_or
         peer.run = Some([n; 8]);
         speaker.peers.insert(format!("{n:0>63}"), peer);
     }
-    let mut words = speaker
-        .send(at(0), (&report, &More { speaks: 8, ..More::default() }), &Recipients::All)
-        .unwrap()
-        .messages;
+    let mut words = speaker.send(at(0), (&report, &additions()), &Recipients::All).unwrap().messages;
     assert!(words.iter().all(|word| word.len() <= CONTENT_MAX));
     let size = speaker.body.as_ref().unwrap().bytes.len();
     println!("{size} bytes in {} pieces", words.len() - 1);
@@ -515,10 +507,7 @@ fn the_largest_report_of_the_largest_definition_goes_through_in_pieces_in_any_or
     }
     report.stamp.seq += 1;
     speaker.body_sent = false;
-    let again = speaker
-        .send(at(0), (&report, &More { speaks: 8, ..More::default() }), &Recipients::All)
-        .unwrap()
-        .messages;
+    let again = speaker.send(at(0), (&report, &additions()), &Recipients::All).unwrap().messages;
     let heard: Vec<_> = again.iter().filter_map(|word| hear(&mut listener, word)).collect();
     let [Message::Report(heard)] = &heard[..] else { panic!("{} reports", heard.len()) };
     assert_eq!(heard.stamp, report.stamp);
@@ -576,4 +565,8 @@ fn a_host_learns_its_former_incarnation_from_a_late_message_of_another_protocol(
     net.heartbeats(3);
     let told = net.heard[0][&name(1)].0.acknowledged;
     assert_eq!(told, Some(Stamp { incarnation: 2000, seq: 0 }));
+}
+
+fn additions() -> Additions {
+    (More { speaks: 8, ..More::default() }, Default::default())
 }

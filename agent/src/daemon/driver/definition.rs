@@ -56,6 +56,11 @@ impl Driver {
             Edit::Replace(text) => applied::edit_lost(&file, text, self.agent.definitions.in_force()),
             Edit::TakeBack(_) => None,
         };
+        if let (Asker::Host(..), Edit::TakeBack(text)) = (&asker, edit)
+            && let Err(why) = self.admit_former(text)
+        {
+            return self.agent.answer(asker, Err(Refusal::Failed(why)));
+        }
         let mut read = |()| self.reload(true).map_err(|why| why.to_string());
         let said = match edit {
             Edit::TakeBack(text) => applied::take_back(&file, text).and_then(read),
@@ -70,6 +75,14 @@ impl Driver {
             None => said,
         });
         self.agent.answer(asker, said.map_err(Refusal::Failed));
+    }
+
+    /// Checks the former config before another host rolls `text` back: it may have a command that was removed on purpose.
+    fn admit_former(&self, text: &str) -> std::result::Result<(), String> {
+        let Some(former) = applied::former(&self.context.file, text)? else { return Ok(()) };
+        let former = String::from_utf8_lossy(&former);
+        let former = onemac_definition::parse("the former config", &former).map_err(|it| it.to_string())?;
+        self.agent.definitions.admit_from_peer(&former)
     }
 
     /// Follows a new definition in force.
@@ -108,8 +121,8 @@ impl Driver {
         let took = clock::now().since(began);
         if took > before.timing.heartbeat {
             tracing::warn!(
-                "the kernel took {} ms for the new definition, more than a heartbeat; a change that takes a lease costs this host its \
-                 slices",
+                "applying the new configuration took {} ms in the kernel, which is longer than a heartbeat; if it takes \
+                 longer than the lease, this host loses its slices",
                 took.as_millis()
             );
         }
@@ -125,6 +138,7 @@ impl Driver {
     pub fn keep(&mut self) {
         self.transports.socket.set_peers(self.agent.definitions.peers().into_iter().collect());
         run_files::keep(&self.agent, &self.context);
+        self.files.generation.store(self.agent.definitions.kept());
     }
 
     /// Follows a change of the packet path.
@@ -147,7 +161,7 @@ impl Driver {
         self.agent.ensure_restartable(clock::now(), setup::load_definition(&self.context.file).ok())?;
         // A program does not start while other programs' virtual services are in its way.
         if let Some(Warning { what, .. }) = self.context.warnings.standing("ipvs") {
-            return Err(failed!("{what}; put that right first"));
+            return Err(failed!("{what}; fix that first"));
         }
         self.reread_secrets().map(drop)
     }
@@ -163,9 +177,9 @@ impl Driver {
         // Executing a program waits for every thread, and one that writes to a dead disk does not end.
         let stalled = match self.context.log.finish(LAST_WORDS) {
             false if clock::now() < until => return self.requests.restart.pending = Some((until, answer)),
-            false => Some("the reader of the log has stalled"),
+            false => Some("the log destination is blocked"),
             true if !self.files.recorder.finish(LAST_WORDS) => {
-                Some("the disk of the recording has stalled, and the recording has ended")
+                Some("the recording has stopped because its disk is blocked")
             }
             true => None,
         };
@@ -174,7 +188,7 @@ impl Driver {
         }
         let checkpoint = self.agent.checkpoint();
         if checkpoint.is_some() && !self.files.checkpoint.keep(checkpoint) {
-            let why = "the checkpoint for the new program cannot be written to the run directory";
+            let why = "cannot write the checkpoint for the new agent to the run directory";
             return restart::refuse(answer, Failure::failed(why));
         }
         let _ = answer.send(Ok("restarting".into()));

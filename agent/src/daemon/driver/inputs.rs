@@ -31,8 +31,6 @@ pub enum Notice {
     Body(Vec<u8>),
     /// Any frame of another machine has arrived; only sent while no messages come.
     Frame,
-    /// Whether machines outside the cluster answer this host; `None` if there are none to ask.
-    Reached(Option<bool>),
     /// State of the packet path: whether clients reach this host, and by which device.
     Path(PathState),
     Committed(Committed),
@@ -49,7 +47,6 @@ pub enum Notice {
 pub struct NoticeSources {
     pub bodies: mpsc::UnboundedReceiver<Vec<u8>>,
     pub frames: mpsc::Receiver<()>,
-    pub answers: mpsc::Receiver<Option<bool>>,
     pub path: watch::Receiver<PathState>,
     pub commits: mpsc::UnboundedReceiver<Committed>,
     pub questions: mpsc::Receiver<Question>,
@@ -62,22 +59,21 @@ impl NoticeSources {
         self,
         gossip_ended: impl Future<Output = anyhow::Result<()>> + 'static,
     ) -> SelectAll<LocalBoxStream<'static, Notice>> {
-        let NoticeSources { mut bodies, frames, answers, path, mut commits, questions, signals } = self;
+        let NoticeSources { mut bodies, frames, path, mut commits, questions, signals } = self;
         let paths = stream::unfold(path, async |mut path| {
             path.changed().await.ok()?;
             let state = path.borrow_and_update().clone();
             Some((Notice::Path(state), path))
         });
-        let no_commits = Notice::Failed(failed!("the netfilter thread has ended unexpectedly"));
+        let no_commits = Notice::Failed(failed!("the netfilter thread exited unexpectedly"));
         let commits = stream::poll_fn(move |cx| commits.poll_recv(cx)).map(Notice::Committed);
         let no_gossip = gossip_ended.map(|ended| {
-            let why = ended.err().map_or_else(|| "without a reason".into(), |e| format!("{e:#}"));
-            Notice::Failed(failed!("gossip has ended: {why}"))
+            let why = ended.err().map_or_else(|| "unknown reason".into(), |e| format!("{e:#}"));
+            Notice::Failed(failed!("gossip has stopped: {why}"))
         });
         stream::select_all([
             stream::poll_fn(move |cx| bodies.poll_recv(cx)).map(Notice::Body).boxed_local(),
             queue(frames).map(|()| Notice::Frame).boxed_local(),
-            queue(answers).map(Notice::Reached).boxed_local(),
             paths.boxed_local(),
             commits.chain(stream::iter([no_commits])).boxed_local(),
             queue(questions).map(Notice::Question).boxed_local(),

@@ -5,9 +5,9 @@ use onemac_core::report::HostState;
 use onemac_decisions::agent::Output;
 
 use super::Driver;
+use crate::clock;
 use crate::daemon::{run_files, slice_states};
 use crate::gossip::peer_message::PeerMessage;
-use crate::{clock, reach};
 
 impl Driver {
     /// Ends a step.
@@ -15,8 +15,9 @@ impl Driver {
         let Self { probes, context, agent, path, kernel, .. } = self;
         let seen = probes.turn(clock::now(), context, agent, path, kernel);
         seen.into_iter().for_each(|input| self.handle(input));
+        let now = self.now();
+        self.probes.check_reachability(now, &self.context, &mut self.agent, &self.path, &self.kernel);
         self.carry_out().await;
-        self.transports.reach.want(self.agent.wants_answers(clock::now()));
         self.connections.scanner.consider(&self.agent);
         self.keep_house();
         self.transports.spread(clock::now()).await;
@@ -36,18 +37,18 @@ impl Driver {
                 }
                 Output::Unicast(unicast) => self.transports.send_unicast(&unicast),
                 Output::TooLarge => {
-                    tracing::error!("this host's report is too large to be sent; its lease will run out")
+                    tracing::error!("this host's heartbeat is too large to send, so its lease will expire")
                 }
                 Output::Command(host, id, command) => {
-                    self.transports.send(&host, &PeerMessage::Command { id, command })
+                    self.send_sealed(&host, &PeerMessage::Command { id, command })
                 }
                 Output::Answer(asker, said) => self.reply(asker, said),
                 Output::Edit(asker, edit) => self.edit(asker, &edit),
                 Output::InForce(sources) => self.follow_definition(sources).await,
                 Output::Kept => self.keep(),
                 Output::Ignored(host) => tracing::warn!(
-                    "{host} sends reports with our secret, but is not in the definition: this host ignores them; compare the \
-                     definitions of all hosts, then run `onemac reload`, or stop the agent there"
+                    "ignoring heartbeats from {host}, which has this cluster's secret but is not in the configuration; \
+                     add it to the config file and run `onemac apply`, or stop its agent"
                 ),
                 Output::Act(action) => self.act(action),
             }
@@ -96,7 +97,6 @@ impl Driver {
         }
         if self.house.turn(now, &self.context, &self.kernel, state == HostState::Serving) {
             self.transports.count_refused(now, &mut self.agent.frames);
-            self.transports.reach.set_members(reach::Members::of(&self.context.definition, &self.agent));
             self.files.checkpoint.settle();
         }
     }
@@ -107,7 +107,7 @@ impl Driver {
         let is_late = state == HostState::Leaving && self.house.systemd.loses_patience(clock::now());
         if is_late {
             tracing::warn!(
-                "systemd would soon kill this agent: it ends now, and the connections that live here break"
+                "exiting now because systemd's stop timeout is about to expire; the remaining connections will break"
             );
         }
         is_late || state == HostState::Left

@@ -12,6 +12,7 @@ use crate::daemon::leaving::cost_of_leaving;
 use crate::daemon::restart::{self, Restart};
 use crate::daemon::status::Snapshot;
 use crate::gossip::peer_message::PeerMessage;
+use crate::gossip::sealed::{self, Sealed};
 use crate::messages::CommandRequest;
 
 /// Least protocol of hosts that can read the directors' messages about real servers.
@@ -61,18 +62,31 @@ impl Driver {
     pub(super) fn reply(&mut self, asker: Asker, said: Said) {
         match asker {
             Asker::Host(host, id) => {
-                self.transports
-                    .send(&host, &PeerMessage::Reply { id, result: said.map_err(|why| why.to_string()) });
+                self.send_sealed(
+                    &host,
+                    &PeerMessage::Reply { id, result: said.map_err(|why| why.to_string()) },
+                );
             }
             Asker::Operator(id) => match (self.requests.commands.remove(&id), said) {
                 (Some(answer), said) => drop(answer.send(said.map_err(Into::into))),
                 (None, Ok(said)) => {
-                    tracing::info!("a host that was away has got the applied definition: {said}")
+                    tracing::info!("a returning host received the current configuration: {said}")
                 }
                 (None, Err(why)) => {
-                    tracing::warn!("a host that was away has not taken the applied definition: {why}")
+                    tracing::warn!("a returning host rejected the current configuration: {why}")
                 }
             },
+        }
+    }
+
+    /// Sends a message that may contain a config: encrypted, unless the host runs a release that cannot decrypt it. While the secret
+    /// is being changed, the host may accept only one of ours, so it gets a copy for each.
+    pub(super) fn send_sealed(&self, host: &str, message: &PeerMessage) {
+        if self.agent.speaks(host) < sealed::PROTOCOL {
+            return self.transports.send(host, message);
+        }
+        for sealed in self.context.secrets.frame_keys().iter().filter_map(|key| Sealed::new(message, key)) {
+            self.transports.send(host, &PeerMessage::Sealed(sealed));
         }
     }
 
@@ -81,7 +95,7 @@ impl Driver {
         let now = self.now();
         self.house.systemd.stopping(now, self.context.definition.timing.drain_timeout);
         if let Some(cost) = cost_of_leaving(&self.agent.definitions, &self.agent.status(now)) {
-            tracing::warn!("{}; to cancel the leave, run `onemac resume`; {}", cost.what, cost.advice);
+            tracing::warn!("{}; to cancel the shutdown, run `onemac resume`; {}", cost.what, cost.advice);
         }
         self.agent.leave(now, self.house.systemd.due().is_some());
     }
@@ -107,13 +121,22 @@ impl Driver {
         let now = self.now();
         match message {
             PeerMessage::Command { id, command } => {
-                let told = format!("{from} passes on an operator's command: {command}");
+                let told = format!("operator command forwarded by {from}: {command}");
                 match self.agent.take_command(now, from, id, command) {
                     true => tracing::info!("{told}"),
-                    false => tracing::debug!("{told}; it is too late, for this agent stood still"),
+                    false => {
+                        tracing::debug!("{told}; ignored, because it expired while this agent was stalled")
+                    }
                 }
             }
             PeerMessage::Reply { id, result } => self.agent.take_reply(&from, id, result),
+            PeerMessage::Sealed(sealed) => {
+                if let Some(message) =
+                    self.context.secrets.frame_keys().iter().find_map(|key| sealed.open(key))
+                {
+                    self.take_peer_message(from, message);
+                }
+            }
             PeerMessage::Astray(astray) => self.real_servers.astray(astray),
             PeerMessage::Shares(shares) => self.real_servers.shares(&from, shares),
             PeerMessage::RealServers(changes) => self.real_servers.heard(&from, changes),

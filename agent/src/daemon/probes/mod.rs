@@ -6,10 +6,12 @@
 //! nothing about clients.
 
 pub mod answers;
+mod reachability;
 mod report;
 mod seen;
 mod sockets;
 mod tap;
+mod targets;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,11 +20,13 @@ use std::time::Duration;
 use onemac_core::node::{Input, Node};
 use onemac_core::sight::{Arrival, IpVersion, Sight};
 use onemac_core::time::Time;
+use onemac_decisions::agent::Agent;
 use onemac_definition::Definition;
 use onemac_rules::{MacAddr, Probed};
 use tokio::sync::oneshot;
 
 use self::answers::{Answers, Here};
+use self::reachability::Prober;
 use self::seen::Seen;
 use self::sockets::{Own, Sockets};
 use self::tap::Tap;
@@ -68,6 +72,7 @@ pub struct Probes {
     tap: Tap,
     told: Sight,
     pub answers: Answers,
+    prober: Prober,
 }
 
 impl Probes {
@@ -89,6 +94,7 @@ impl Probes {
             tap: Tap::default(),
             told: Sight::default(),
             answers: Answers::default(),
+            prober: Prober::default(),
         }
     }
 
@@ -97,9 +103,10 @@ impl Probes {
         self.seen.age(now, host, version)
     }
 
-    /// Returns the time for [`Self::turn`], where heartbeats are too rare to bring it about.
-    pub fn due(&self, context: &Context) -> Option<Time> {
-        (context.definition.timing.heartbeat > TURN / 2).then_some(self.next_turn)
+    /// Returns when the next probe is due that no heartbeat would wake the loop for.
+    pub fn due(&self, context: &Context, agent: &Agent) -> Option<Time> {
+        let turn = (context.definition.timing.heartbeat > TURN / 2).then_some(self.next_turn);
+        turn.into_iter().chain(agent.reachability.due()).min()
     }
 
     /// Sends the probes that are due and reads those that have come. Returns inputs for the core. Never waits.
@@ -107,16 +114,15 @@ impl Probes {
         &mut self,
         now: Time,
         context: &Context,
-        node: &Node,
+        agent: &Agent,
         path: &PathState,
         kernel: &Kernel,
     ) -> Vec<Input> {
         let Self { answers, own, seen, .. } = self;
         own.follow(now, &path.name);
-        let way_back = &kernel.way_back;
         // First, so that a host whose probes resume after a standstill has its answers already.
-        let mut inputs = answers.turn(&Here { now, context, node, path, own, seen, way_back });
-        inputs.extend(self.look_for_probes(now, context, node, path, kernel));
+        let mut inputs = answers.turn(&Here { now, context, agent, path, own, seen });
+        inputs.extend(self.look_for_probes(now, context, agent, path, kernel));
         inputs
     }
 
@@ -132,7 +138,6 @@ impl Probes {
             return None;
         }
         self.next_turn = now + TURN;
-        kernel.way_back.doubt(&kernel.links, path.index, self.answers.doubted(context, node));
         let of = Of::new(&context.definition);
         if of != self.of {
             (self.seen, self.sockets) = (of.seen(now), Sockets::default());

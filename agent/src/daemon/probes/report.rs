@@ -55,10 +55,10 @@ impl Probes {
         let nobody = alive().nth(1).is_some() && super::versions(&self.of.vips).iter().any(nobody_is_reached);
         let nobody = nobody.then(|| {
             let what =
-                "no host receives what the others send to the cluster MAC, so clients may reach nobody";
-            let advice = "let the switch flood unknown unicast; with `link: multicast` or `igmp`, let it send the group to the \
-                          hosts' ports (docs/switches.md); each host also needs an address of its own of that IP version on its \
-                          service device";
+                "no host receives the probes sent to the cluster MAC, so clients may be unable to reach the VIP";
+            let advice = "enable unknown-unicast flooding on the switch, or with `link: multicast` or `igmp`, forward the \
+                 multicast group to the hosts' ports (see docs/switches.md); each host also needs its own address of the \
+                 VIP's IP version on the VIP interface";
             Problem::new(what, advice).kind("unreached").urgent_if(true)
         });
         // A switch that has learnt the address's port sends everything there.
@@ -72,32 +72,33 @@ impl Probes {
             let (what, advice) = match (host.report.blind, host.report.sight.arrival) {
                 (true, Arrival::Dropped) => (
                     format!(
-                        "{name} is blind: what clients send to the shared addresses arrives there, and {name} drops it \
-                         before its firewall's input rules, or has no route for its answers"
+                        "VIP traffic reaches {name}, but is dropped there before the firewall's input chain, or there is \
+                         no route for the replies"
                     ),
-                    "run `onemac status` there; look at `ip route`, for reverse-path rules (`fib … iif`, rp_filter) and for other \
-                     rules in prerouting; other hosts own its slices until clients reach it"
+                    "run `onemac status` there, and check its routes, reverse path filtering (rp_filter or `fib` rules) \
+                     and other prerouting rules; other hosts are serving its clients in the meantime"
                         .into(),
                 ),
                 (true, _) if let Some(alone) = alone => (
                     format!(
-                        "{name} is blind: frames for the cluster MAC do not arrive there, but at {alone} alone: the switch has probably learned \
-                         that address at the port of {alone}"
+                        "{name} is not receiving VIP traffic; only {alone} is, so the switch has probably learned the \
+                         cluster MAC on the port of {alone}"
                     ),
                     format!(
-                        "clear that entry in the switch, which forgets it by itself within minutes; do not drain or stop {alone} \
-                         before"
+                        "clear that entry from the switch's MAC table, or wait a few minutes for it to age out; do not \
+                         drain or stop {alone} until then"
                     ),
                 ),
                 (true, _) => (
-                    format!("{name} is blind: frames for the cluster MAC do not arrive there, or few of them, though others receive them"),
-                    "let its switch port flood unknown unicast, and look for a filter, storm control or a VLAN between; \
-                     other hosts own its slices until clients reach it"
+                    format!("{name} is not receiving VIP traffic, or only part of it, although other hosts are"),
+                    "enable unknown-unicast flooding on its switch port, and check for filters, storm control or a wrong \
+                     VLAN; other hosts are serving its clients in the meantime"
                         .into(),
                 ),
                 (false, Arrival::Filtered) => (
-                    format!("a firewall on {name} drops delivery probes, so nobody knows whether clients reach {name}"),
-                    format!("open UDP port {port} there on the service device, for the shared addresses too"),
+                    format!("a firewall on {name} drops delivery probes, so the cluster cannot tell whether VIP traffic \
+                         reaches {name}"),
+                    format!("on that host, allow UDP port {port} on the VIP interface, including to the VIPs"),
                 ),
                 _ => return None,
             };
@@ -110,18 +111,21 @@ impl Probes {
     pub(super) fn tell_loss(&self, warnings: &Warnings) {
         // With a slower heartbeat probes leave less often than expected, and none count as lost.
         let loss = self.seen.loss().filter(|_| self.of.heartbeat < self.seen.interval);
-        let where_to_look = "the cable, the switch port (its MTU too: large packets alone may get lost), and the card's errors (`ip -s link`)";
+        let where_to_look =
+            "the cable, the switch port (including its MTU) and the NIC error counters (`ip -s link`)";
         let (what, advice) = match loss {
             None => return warnings.clear(LOSS),
             Some(Loss::Here) => (
-                "a part of what others send to this host gets lost, and so do clients' packets".to_owned(),
-                format!("look at {where_to_look}, and at storm control"),
+                "some packets sent to this host are being lost, which also affects clients".to_owned(),
+                format!("check {where_to_look}, and the switch's storm control settings"),
             ),
             Some(Loss::From(hosts)) => {
                 let hosts = hosts.join(" and ");
-                let what = format!("a part of what {hosts} sends gets lost, and so do answers to clients");
+                let what = format!(
+                    "some packets sent by {hosts} are being lost, which also affects replies to clients"
+                );
                 let advice = format!(
-                    "look at {where_to_look} on {hosts}; `onemac drain --host NAME` sends new clients to other hosts"
+                    "check {where_to_look} on {hosts}; `onemac drain --host NAME` sends new clients to other hosts"
                 );
                 (what, advice)
             }

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use onemac_core::sight::{IpVersion, PerVersion};
 use onemac_core::time::Time;
 use parking_lot::Mutex;
@@ -57,9 +58,9 @@ impl Sockets {
                     self.next_try = now + AGAIN;
                     warnings.raise(
                         WARNING,
-                        format!("cannot listen for delivery probes at {at}: {error}"),
-                        "this host does not know whether clients reach it: end the program that has this UDP port of \
-                         the shared address, or give gossip another port",
+                        format!("cannot listen for delivery probes on {at}: {error}"),
+                        "stop the program that uses this UDP port on the VIP, or choose another gossip port; until then \
+                         this host cannot tell whether VIP traffic reaches it",
                     );
                 }
             }
@@ -101,11 +102,20 @@ fn listen(at: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
+fn subnets_of(interfaces: [&str; 2]) -> Vec<IpNet> {
+    let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    all.filter(|it| interfaces.contains(&it.interface_name.as_str()))
+        .filter_map(|it| IpNet::with_netmask(addresses::ip(&it.address?)?, addresses::ip(&it.netmask?)?).ok())
+        .collect()
+}
+
 /// Own addresses of the host on the service device.
 #[derive(Default)]
 pub(super) struct Own {
     /// The addresses, and the largest packet of the device in bytes; 0 if that is unknown.
     found: Arc<Mutex<(PerVersion<Vec<IpAddr>>, usize)>>,
+    /// The subnets of the interface and of the VIPs.
+    subnets: Arc<Mutex<Vec<IpNet>>>,
     of: String,
     next: Time,
 }
@@ -117,8 +127,11 @@ impl Own {
             return;
         }
         (self.next, self.of) = (now + ADDRESSES, device.to_owned());
-        let (found, device) = (Arc::clone(&self.found), device.to_owned());
+        let (found, subnets, device) =
+            (Arc::clone(&self.found), Arc::clone(&self.subnets), device.to_owned());
         tokio::task::spawn_blocking(move || {
+            let present = subnets_of([&device, &crate::instance::names().shared]);
+            *subnets.lock() = present;
             let read = std::fs::read_to_string(format!("/sys/class/net/{device}/mtu")).ok();
             let (v4, mut v6): (Vec<_>, Vec<_>) = addresses::of(Some(&device)).partition(IpAddr::is_ipv4);
             v6.sort_by_key(|address| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local()));
@@ -132,6 +145,11 @@ impl Own {
                 }
             }
         });
+    }
+
+    /// Whether an address belongs to a neighbour, and not to a client beyond a router.
+    pub(super) fn is_on_link(&self, address: IpAddr) -> bool {
+        self.subnets.lock().iter().any(|subnet| subnet.contains(&address))
     }
 
     /// Returns the size of the device's largest frame, without a VLAN tag; 0 if it is unknown.

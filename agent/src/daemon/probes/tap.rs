@@ -8,19 +8,17 @@ use onemac_core::sight::Arrival;
 use onemac_core::time::Time;
 use socket2::SockFilter;
 
+use super::answers::wire::LENGTH;
+pub(super) use super::answers::wire::frames;
 use crate::gossip::probe;
 use crate::kernel::PathState;
 use crate::kernel::packet::PacketSocket;
-use crate::kernel::packet_filter::{is, load, take};
+use crate::kernel::packet_filter::{REQUEST, SOLICITATION, arp_or_icmpv6, is, load, take};
 
 /// Time without a client's frame after which none are expected.
 const NOTHING: Duration = Duration::from_millis(500);
 /// Time after which clients may have gone.
 const CLIENTS: Duration = Duration::from_secs(2);
-/// Limit of frames read in one turn.
-const READ_MAX: usize = 64;
-/// Bytes read of a frame.
-const LENGTH: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Tap {
@@ -44,12 +42,8 @@ impl Tap {
             self.open = tap.ok().map(|tap| (tap, now));
         }
         let Some((tap, _)) = &self.open else { return };
-        let mut frame = [0; LENGTH];
-        for _ in 0..READ_MAX {
-            let Ok(Some(length)) = tap.receive_now(&mut frame) else { break };
-            if !probe::is_one(&frame[..length.min(LENGTH)]) {
-                self.clients = Some(now);
-            }
+        if frames(tap).iter().any(|frame| !probe::is_one(frame)) {
+            self.clients = Some(now);
         }
     }
 
@@ -61,6 +55,14 @@ impl Tap {
             _ => Arrival::Unknown,
         }
     }
+}
+
+/// Opens a socket for frames to the cluster MAC, ARP requests and neighbour solicitations.
+pub(super) fn open_with_requests(index: u32, cluster_mac: [u8; 6]) -> std::io::Result<PacketSocket> {
+    let [to_cluster @ .., _otherwise] = frames_to(cluster_mac);
+    let requests = arp_or_icmpv6(Some(REQUEST), SOLICITATION, LENGTH as u32);
+    let program: Vec<_> = to_cluster.into_iter().chain(requests).collect();
+    PacketSocket::open_for(index, libc::ETH_P_ALL as u16, &program)
 }
 
 /// Filter that takes the beginning of each incoming frame to a MAC address.

@@ -2,6 +2,7 @@
 
 mod claims;
 mod fence;
+pub mod liveness;
 mod majority;
 mod owners;
 mod resets;
@@ -25,6 +26,7 @@ pub struct Checks {
     majority: majority::Majority,
     share: share::Share,
     served: served::Served,
+    liveness: liveness::Liveness,
     found: Option<Violation>,
 }
 
@@ -59,6 +61,7 @@ impl Observer for Checks {
             Moved::Kernel(host) => host..host + 1,
             Moved::Time => {
                 self.served.check(world)?;
+                self.liveness.check(world)?;
                 0..world.hosts.len()
             }
         };
@@ -73,6 +76,7 @@ impl Observer for Checks {
     fn stirs(&mut self, world: &World) {
         self.share.stirs(world);
         self.served.stirs(world.now);
+        self.liveness.stirs(world.now);
     }
 
     fn heals(&mut self) -> bool {

@@ -10,8 +10,9 @@ use std::time::Duration;
 use onemac_core::node::{Event as Decision, Partition};
 use onemac_core::report::HostState;
 
+use super::liveness::cut_off_bound;
 use crate::clock::{At, MS, nanos};
-use crate::config::{Config, Kind, slowest};
+use crate::config::{Config, Kind, Router, slowest};
 use crate::fault::{Fault, Hosts, Planned};
 use crate::mask::Mask;
 use crate::name::name;
@@ -68,7 +69,11 @@ impl Share {
         let leaves = |p: &Planned| matches!(p.fault, Fault::Leave { .. });
         // The operator was warned that such a leave takes the majority away.
         let some_leave = plan.iter().filter(|p| leaves(p)).count() > 1;
-        let silences = config.partition == Partition::Majority && some_leave;
+        // In a pair, the first host alone is the quorum.
+        let is_pair = config.hosts == 2;
+        let affects_first = |p: &Planned| p.fault.culprits(all) == 1 && (leaves(p) || !p.fault.is_order());
+        let silences = config.partition == Partition::Majority
+            && (some_leave || is_pair && plan.iter().any(affects_first));
         // The lease of a host of the earlier release needs the answers of all, however late they are.
         let needs_all = (0..config.hosts).any(|host| config.is_earlier_release(host))
             && plan.iter().any(|p| matches!(p.fault, Fault::Port { .. }));
@@ -77,6 +82,7 @@ impl Share {
             _ if needs_all => Of::None,
             _ if silences || config.kind == Kind::Admin || are_heaped(config, plan) => Of::None,
             _ if plan.iter().all(|p| p.fault.is_order()) => Of::Operator,
+            _ if is_pair && cannot_tell_who_failed(config, plan) => Of::None,
             _ if culprits.count_ones() == 1 => Of::Lone(culprits.trailing_zeros() as usize),
             _ => Of::None,
         };
@@ -190,12 +196,14 @@ impl Share {
         let touches = self.of_lone().map(|lone| touched(world, lone)).unwrap_or_default();
         self.lone = self.lone.minus(&served).or(&touches.and(&served)).or(&self.first);
         // A host learns only from others that clients do not reach it.
-        let is_unreached = |lone: usize| {
-            let h = &world.hosts[lone];
-            h.unreached + h.unreached6 > 0 || h.answers_vanish.is_some()
+        let bound = match self.of_lone().map(|lone| &world.hosts[lone]) {
+            Some(h) if h.answers_vanish.is_some() => cut_off_bound(&world.config),
+            Some(h) if h.unreached + h.unreached6 > 0 => {
+                world.blind_after() + slowest(world.config.timing.heartbeat * 12)
+            }
+            _ => 0,
         };
-        let blind = world.blind_after() + slowest(world.config.timing.heartbeat * 12);
-        let bound = if self.of_lone().is_some_and(is_unreached) { self.bound.max(blind) } else { self.bound };
+        let bound = bound.max(self.bound);
         let mut could_be_served = None;
         for slice in 0..self.unserved.len() {
             if served.contains(slice as u32) {
@@ -230,6 +238,17 @@ impl Share {
             Of::None | Of::Operator => None,
         }
     }
+}
+
+/// Whether a host of a pair stops receiving, and no dependable machine outside the cluster can tell it that the fault is its own. Its
+/// peer then stands by until the host gives up, which `liveness` checks.
+fn cannot_tell_who_failed(config: &Config, plan: &[Planned]) -> bool {
+    let has_witness = match config.router {
+        Router::Plain => true,
+        Router::None => (1..=100).contains(&config.frames_every_ms),
+        Router::RateLimited => false,
+    };
+    !has_witness && plan.iter().any(|p| matches!(p.fault, Fault::Deaf { .. } | Fault::Port { .. }))
 }
 
 /// Whether a host is more than 0.4 leases late in both directions: its word that it stays aside may come after its notice has

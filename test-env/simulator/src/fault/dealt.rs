@@ -1,10 +1,10 @@
 //! Plans of faults, derived from a seed.
 //!
-//! There are four kinds of runs, see [`Kind`].
+//! For the kinds of runs, see [`Kind`].
 
-use super::{AdminCommand, Fault, Hosts, Incarnation, Planned};
+use super::{AdminCommand, Fault, Hosts, Incarnation, Planned, lasting};
 use crate::clock::{At, MS, nanos};
-use crate::config::{Config, Kind};
+use crate::config::{Config, Kind, Router};
 use crate::dice::Dice;
 use crate::files::ODD;
 use crate::network::Damage;
@@ -24,6 +24,7 @@ pub fn plan(config: &Config) -> Vec<Planned> {
         Kind::Lone(_) => &LONE,
         Kind::Operator => &OPERATOR,
         Kind::Admin => &ADMIN,
+        Kind::Lasting => return lasting::plan(config),
     };
     let families = loop {
         let some = dice.roll(1 << all.len());
@@ -52,7 +53,8 @@ pub fn plan(config: &Config) -> Vec<Planned> {
 
 type Family = fn(&mut Dealer, At);
 
-const WILD: [Family; 18] = [
+const WILD: [Family; 19] = [
+    Dealer::router_reboots,
     Dealer::crash,
     Dealer::pause,
     Dealer::cut,
@@ -94,8 +96,15 @@ const LONE: [Family; 16] = [
 
 const OPERATOR: [Family; 4] = [Dealer::leave, Dealer::commands, Dealer::reload, Dealer::restart];
 
-const ADMIN: [Family; 6] =
-    [Dealer::commands, Dealer::restart, Dealer::files, Dealer::files, Dealer::apply, Dealer::stop_and_start];
+const ADMIN: [Family; 7] = [
+    Dealer::power_cut,
+    Dealer::commands,
+    Dealer::restart,
+    Dealer::files,
+    Dealer::files,
+    Dealer::apply,
+    Dealer::stop_and_start,
+];
 
 impl Dealer {
     fn add(&mut self, at: At, fault: Fault) {
@@ -109,7 +118,9 @@ impl Dealer {
     fn host(&mut self) -> usize {
         match self.config.kind {
             Kind::Lone(host) => host,
-            Kind::Wild | Kind::Operator | Kind::Admin => self.dice.roll(self.config.hosts as u64) as usize,
+            Kind::Wild | Kind::Operator | Kind::Admin | Kind::Lasting => {
+                self.dice.roll(self.config.hosts as u64) as usize
+            }
         }
     }
 
@@ -372,7 +383,7 @@ impl Dealer {
             0 => Fault::Unreached { host, ms, by_nobody: false },
             1 => Fault::HalfDeaf { host, ms },
             // Only a router can tell a host that its answers vanish.
-            2 if self.config.router => Fault::AnswersVanish { host, ms: ms * 2 },
+            2 if self.config.router == Router::Plain => Fault::AnswersVanish { host, ms: ms * 2 },
             _ => Fault::Muffled { host, ms },
         };
         self.add(at, fault);
@@ -434,6 +445,20 @@ impl Dealer {
             if self.dice.chance(850) {
                 self.add(at, Fault::Start { host, incarnation });
             }
+        }
+    }
+
+    fn router_reboots(&mut self, at: At) {
+        let ms = self.while_ms() * 2;
+        self.add(at, Fault::RouterDown { ms });
+    }
+
+    /// Plans a power cut of all hosts, which boot in any order with whatever files they have.
+    fn power_cut(&mut self, at: At) {
+        for host in 0..self.config.hosts {
+            self.add(at, Fault::PowerCut { host });
+            let at = at + self.while_ms() * MS;
+            self.add(at, Fault::Start { host, incarnation: Incarnation::Later });
         }
     }
 

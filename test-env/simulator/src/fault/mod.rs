@@ -1,6 +1,7 @@
 //! Faults and their times: a list derived from a seed, so that a part of it can be run alone.
 
 mod dealt;
+mod lasting;
 
 use std::fmt;
 
@@ -81,6 +82,12 @@ pub enum Fault {
     Stranger { named: usize, has_secret: bool },
     /// A machine outside the cluster answers for the shared address.
     ForeignOwner { ms: u64 },
+    /// The router reboots. On a network without one, the only known neighbour is unplugged.
+    RouterDown { ms: u64 },
+    /// A host loses power: only its config, its secret and the config's generation remain.
+    PowerCut { host: usize },
+    /// A host's secret file is replaced by an old one, which its next agent reads.
+    OldSecret { host: usize },
 }
 
 impl Fault {
@@ -93,7 +100,7 @@ impl Fault {
     pub fn culprits(&self, all: Hosts) -> Hosts {
         let one = |hosts: Hosts| if hosts.count_ones() == 1 { hosts } else { 0 };
         match *self {
-            Fault::Weather { .. } => 0,
+            Fault::Weather { .. } | Fault::RouterDown { .. } | Fault::OldSecret { .. } => 0,
             Fault::Stranger { .. } | Fault::ForeignOwner { .. } => all,
             Fault::Cut { from, to, .. } | Fault::Link { from, to, .. } | Fault::Narrow { from, to, .. } => {
                 // If only some hosts receive its messages, the others do not agree on who lives. And a host that receives its
@@ -103,6 +110,7 @@ impl Fault {
             }
             Fault::Replay { of, .. } => 1 << of,
             Fault::Kill { host }
+            | Fault::PowerCut { host }
             | Fault::Start { host, .. }
             | Fault::Leave { host }
             | Fault::Command { host, .. }
@@ -173,6 +181,7 @@ impl Fault {
             | Fault::Muffled { ms, .. }
             | Fault::AnswersVanish { ms, .. }
             | Fault::ForeignOwner { ms }
+            | Fault::RouterDown { ms }
             | Fault::NoRenewals { ms, .. }
             | Fault::Link { ms, .. }
             | Fault::Narrow { ms, .. }

@@ -25,6 +25,8 @@ impl World {
         }
         match fault {
             Fault::Kill { host } => self.agent_dies(host),
+            Fault::PowerCut { host } => self.power_cut(host),
+            Fault::OldSecret { host } => self.hosts[host].has_old_secret = true,
             Fault::Start { host, incarnation } => self.start(host, incarnation),
             Fault::Leave { host } => self.operator(host, Input::Leave),
             Fault::Command { host, command } => self.command(host, command),
@@ -105,6 +107,7 @@ impl World {
             Fault::Muffled { host, .. } => count(&mut self.hosts[host].muffled),
             Fault::AnswersVanish { host, .. } => self.hosts[host].answers_vanish = begins.then_some(self.now),
             Fault::ForeignOwner { .. } => count(&mut self.foreign_owners),
+            Fault::RouterDown { .. } => count(&mut self.router.down),
             _ => {}
         }
     }
@@ -183,7 +186,7 @@ impl World {
         self.config.frames_every_ms = 100;
         self.network.mend();
         // A stranger stays: it must not matter.
-        self.foreign_owners = 0;
+        (self.foreign_owners, self.router.down) = (0, 0);
         self.plan.clear();
         // A datagram that is still on its way after two heartbeats belongs to the faults.
         let late = self.now + 2 * self.config.timing.heartbeat.as_nanos() as u64;
@@ -240,8 +243,8 @@ impl World {
         let h = &mut self.hosts[host];
         // An agent that is being restarted has missed these commands.
         h.forget();
-        let outdated = h.other_definition || h.version < version;
-        h.version = version;
+        let outdated = h.other_definition || h.version < version || h.uses_old_secret;
+        (h.version, h.has_old_secret) = (version, false);
         if outdated && h.node.is_some() {
             self.tell(|| format!("{} is given the right definition or version", name(host)));
             self.agent_dies(host);

@@ -9,7 +9,7 @@ use onemac_core::report::{HostState, Report, Stamp};
 use onemac_core::sight::Sight;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
-use onemac_decisions::definitions::{Definitions, Kept, Named};
+use onemac_decisions::definitions::{Definitions, History, Kept, Named};
 use onemac_decisions::frames::Frames;
 use onemac_decisions::message::VERSION;
 use onemac_decisions::operator::Decided;
@@ -21,7 +21,7 @@ use crate::clock::{At, Clock, MS, nanos};
 use crate::config::slowest;
 use crate::dice::Dice;
 use crate::fault::Incarnation;
-use crate::files::{ODD, SECRET};
+use crate::files::{ODD, OLD_SECRET, SECRET};
 use crate::kernel::{Holds, Kernel, Work};
 use crate::mask::Mask;
 use crate::name::name;
@@ -113,8 +113,15 @@ pub struct Host {
     pub(super) agents: BTreeMap<usize, u64>,
     /// Damage of the host's port: packets that come, and packets that leave.
     pub port: (Damage, Damage),
-    /// Time from which machines outside the cluster can be asked again.
-    pub(super) ask_from: At,
+    /// Whether a client on a network without a router is in the ARP table.
+    pub(super) knows_neighbour: bool,
+    /// The config's generation on the host's disk.
+    history: History,
+    /// Whether the secret on the host's disk is an old one, and whether the running agent has read that.
+    pub(super) has_old_secret: bool,
+    pub(super) uses_old_secret: bool,
+    /// Time from which the agent is told again that a host's datagrams fail authentication.
+    pub(super) unauthenticated_from: BTreeMap<usize, At>,
     /// Times of this host's reports.
     pub(super) said: BTreeMap<Stamp, At>,
     /// Newest report of each host that the core has.
@@ -186,6 +193,7 @@ impl World {
             in_force.filter(|_| !self.hosts[host].other_definition).unwrap_or_else(|| file.clone());
         let Some(me) = in_force.definition.host(&name(host)).cloned() else { return };
         let unread = Some(file).filter(|file| file.whole != in_force.whole);
+        let kept = Kept { history: Some(self.hosts[host].history), ..kept };
         let definitions = Definitions::new(in_force, SECRET, me, String::new(), kept);
         self.tell(|| format!("{} starts", name(host)));
         self.kernel_finishes(host);
@@ -230,7 +238,10 @@ impl World {
         }
         h.gone.clear();
         h.deaths_known_since = self.now;
-        let frames = Frames::new(&definitions.in_force().cluster, &[SECRET], [0; 6]);
+        h.uses_old_secret = h.has_old_secret;
+        h.unauthenticated_from.clear();
+        let secret = if h.uses_old_secret { OLD_SECRET } else { SECRET };
+        let frames = Frames::new(&definitions.in_force().cluster, &[secret], [0; 6]);
         let mut agent = Agent::new(now, node, definitions, frames, run);
         agent.exchange.set_own_network(c.own_network);
         agent.exchange.set_version(h.version);
@@ -271,6 +282,16 @@ impl World {
         }
     }
 
+    /// Cuts a host's power: its kernel stops at once, and its run directory is lost.
+    pub(super) fn power_cut(&mut self, host: usize) {
+        self.agent_dies(host);
+        let h = &mut self.hosts[host];
+        h.kernel.queue.clear();
+        (h.kernel.holds, h.kernel.lease_until) = (Holds::default(), Time(0));
+        (h.run_files, h.checkpoint, h.knows_neighbour) = (RunFiles::default(), None, false);
+        self.connections_die(host);
+    }
+
     /// Ends the agent in order, with everything that it has made. The last host leaves its kernel to the lease.
     pub(super) fn agent_ends(&mut self, host: usize) {
         self.tell(|| format!("{} ends", name(host)));
@@ -288,6 +309,7 @@ impl World {
         let h = &mut self.hosts[host];
         let agent = h.node.take()?;
         h.greatest_incarnation = h.greatest_incarnation.max(agent.incarnation());
+        h.history = agent.definitions.kept().history.unwrap_or_default();
         let in_force = Some(agent.definitions.named().clone());
         h.run_files = RunFiles { in_force, kept: agent.definitions.kept().clone(), decided: agent.decided() };
         (h.wake, h.lists) = (None, ConnectionLists::default());

@@ -72,6 +72,9 @@ impl World {
         for Datagram { from, content } in packets {
             match content {
                 Content::Frame(frame) => frames.push(frame),
+                _ if self.hosts[host].uses_old_secret != self.hosts[from].uses_old_secret => {
+                    self.fails_authentication(host, from);
+                }
                 Content::Datagram { agents, bytes } => {
                     if self.hosts[host].node.is_some() && self.is_for(host, from, agents) {
                         messages.extend(bytes.map(|bytes| (name(from), bytes)));
@@ -100,6 +103,15 @@ impl World {
             self.note_heard(host, input);
         }
         self.follow_up(host);
+    }
+
+    /// Tells an agent of a datagram with another secret, at most as often as its socket does.
+    fn fails_authentication(&mut self, host: usize, from: usize) {
+        let due = self.hosts[host].unauthenticated_from.entry(from).or_default();
+        if self.now >= *due {
+            *due = self.now + nanos(onemac_core::node::UNAUTHENTICATED_INTERVAL);
+            self.feed(host, Input::Unauthenticated { host: name(from) });
+        }
     }
 
     /// Notes the reports that a core has got.

@@ -9,6 +9,7 @@ mod messages;
 mod observer;
 mod outsiders;
 mod probes;
+mod router;
 
 use std::cell::RefCell;
 use std::cmp::{Ordering, Reverse};
@@ -29,6 +30,7 @@ pub use self::host::Host;
 use self::lists::Seen;
 pub use self::observer::{Excused, Moved, Observer, Violation};
 pub use self::probes::held_out_max;
+use self::router::RouterState;
 use crate::clock::{At, MS, nanos};
 use crate::config::{Config, Kind};
 use crate::dice::Dice;
@@ -58,8 +60,8 @@ enum Event {
     Client,
     /// The hosts send delivery probes, and read those that have come.
     Probes,
-    /// The time for the answers of machines outside the cluster is over.
-    Answers { host: usize, agent: u64, answered: Option<bool> },
+    /// The router's reply to a probe arrives.
+    Reply { host: usize, agent: u64 },
     /// An agent's timer fires.
     Wake { host: usize, agent: u64 },
     /// An agent continues after a pause.
@@ -113,6 +115,8 @@ pub struct Counts {
     pub judged: u64,
     /// Number of datagrams sent.
     pub datagrams: u64,
+    /// Number of probes sent to the router.
+    pub router_probes: u64,
     /// Number of changes in kernels.
     pub commits: u64,
     /// Number of requests for lists of connections.
@@ -135,6 +139,8 @@ pub struct World {
     stranger: Option<(Agent, usize)>,
     /// Number of machines outside the cluster that answer for the shared address.
     pub foreign_owners: u32,
+    /// The machine that hosts probe.
+    pub router: RouterState,
     /// True time.
     pub now: At,
     /// The hosts.
@@ -206,6 +212,7 @@ impl World {
             files: [(0, first)].into(),
             stranger: None,
             foreign_owners: 0,
+            router: RouterState::default(),
             cluster,
             now: 0,
             hosts,
@@ -251,17 +258,6 @@ impl World {
         }
     }
 
-    /// Lets a frame of a client reach every host that can be reached.
-    fn client(&mut self) {
-        self.at(self.now + self.config.frames_every_ms * MS, Event::Client);
-        for host in 0..self.hosts.len() {
-            let h = &self.hosts[host];
-            if h.is_reached() && !self.dice.chance(h.port.0.loss) {
-                self.framed(host);
-            }
-        }
-    }
-
     fn at(&mut self, at: At, event: Event) {
         self.number += 1;
         self.queue.push(Reverse(Queued { at, number: self.number, event }));
@@ -304,7 +300,7 @@ impl World {
                 self.probes();
                 self.outsiders();
             }
-            Event::Answers { host, agent, answered } => self.answers(host, agent, answered),
+            Event::Reply { host, agent } => self.reply(host, agent),
             Event::Wake { host, agent } => self.wake(host, agent),
             Event::Resume { host } => self.resume(host),
             Event::Keep { host, agent } => self.keep_again(host, agent),
@@ -338,7 +334,7 @@ impl World {
         let now = h.clock.read(self.now);
         match h.node.as_ref().is_some_and(|n| n.next_deadline() <= now) {
             true => self.feed(host, Input::Tick),
-            false => self.set_alarm(host),
+            false => self.follow_up(host),
         }
     }
 
@@ -358,6 +354,7 @@ impl World {
 
     /// Carries out an agent's decisions.
     fn follow_up(&mut self, host: usize) {
+        self.send_probes(host);
         while self.carry_out(host) {
             let h = &mut self.hosts[host];
             let at = h.clock.read(self.now);
@@ -373,7 +370,8 @@ impl World {
         let late = self.dice.roll(self.late_us) * 1000;
         let h = &mut self.hosts[host];
         let Some(node) = &h.node else { return };
-        let due = h.clock.when(node.next_deadline()).max(self.now + 1);
+        let due = node.reachability.due().into_iter().fold(node.next_deadline(), Time::min);
+        let due = h.clock.when(due).max(self.now + 1);
         if h.wake.is_none_or(|wake| wake > due + late && due < wake) {
             h.wake = Some(due + late);
             let agent = h.agent;

@@ -59,13 +59,13 @@ impl World {
     /// Tells a joining host whether a foreign owner answers for the address.
     pub(super) fn ask_for_address(&mut self, host: usize) {
         let joins = self.hosts[host].node.as_ref().is_some_and(|agent| agent.state() == HostState::Joining);
-        // So does the kernel that accepts the asker's slice. Only an admin's hosts need that: their files may not name each other.
+        // So does the kernel that accepts the asker's slice. Only hosts that may differ in their files need that.
         let slice =
             (self.config.services.len() as u32 - 1) * self.config.slices + host as u32 % self.config.slices;
         let accepts = |other: usize| other != host && self.accepts(other).contains(slice);
-        let is_answered = joins
-            && (self.foreign_owners > 0
-                || self.config.kind == Kind::Admin && (0..self.hosts.len()).any(accepts));
+        let may_not_hear = self.config.kind == Kind::Admin || self.hosts.iter().any(|h| h.uses_old_secret);
+        let is_answered =
+            joins && (self.foreign_owners > 0 || may_not_hear && (0..self.hosts.len()).any(accepts));
         let h = &mut self.hosts[host];
         if h.awake(self.now) && std::mem::replace(&mut h.is_answered, is_answered) != is_answered {
             self.feed(host, Input::Answered { by: is_answered.then_some([8; 6]) });

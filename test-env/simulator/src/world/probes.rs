@@ -1,18 +1,15 @@
 //! Delivery probes: which of them arrive, and the reports about that to the agents.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::time::Duration;
 
 use onemac_core::node::Input;
 use onemac_core::sight::{Arrival, PerVersion, Sight};
-use onemac_decisions::reach;
 
 use super::{Event, Host, World};
 use crate::clock::{At, MS, nanos};
 use crate::config::slowest;
 use crate::name::name;
-use crate::network::Content;
 
 /// Interval of probes, and of reading those that have come.
 const EVERY: At = 100 * MS;
@@ -32,7 +29,7 @@ impl World {
             for from in (0..self.hosts.len()).filter(|from| *from != to) {
                 self.probe(from, to);
             }
-            self.ask_outside(to);
+            self.update_targets(to);
             if self.hosts[to].awake(self.now) {
                 let sight = self.sight(to);
                 if sight != self.hosts[to].sight {
@@ -40,36 +37,6 @@ impl World {
                     self.feed(to, Input::Sight(sight));
                 }
             }
-        }
-    }
-
-    /// Lets an agent ask the router, if its core wants to know whether machines outside the cluster answer.
-    fn ask_outside(&mut self, host: usize) {
-        let h = &self.hosts[host];
-        let now = h.clock.read(self.now);
-        let wants = h.node.as_ref().is_some_and(|node| node.wants_answers(now)) && h.awake(self.now);
-        if !wants || self.now < h.ask_from {
-            return;
-        }
-        let within = nanos(reach::window(&self.config.timing));
-        let is_on = h.is_reached() && h.mute == 0 && h.answers_vanish.is_none() && h.off_the_wire == 0;
-        let ((into, out), agent) = (h.port, h.agent);
-        self.hosts[host].ask_from = self.now + within + nanos(reach::AGAIN);
-        let echo = Content::Frame(Rc::from([0; 64]));
-        let answers = (0..reach::QUESTIONS as u64).map(|number| {
-            let sent = self.now + within * number / reach::QUESTIONS as u64;
-            let there = out.pass(&mut self.dice, sent, &echo);
-            let back = there.and_then(|at| into.pass(&mut self.dice, at + MS, &echo));
-            u8::from(is_on && back.is_some_and(|at| at <= self.now + within)) << number
-        });
-        let answers = answers.fold(0, |all, one| all | one);
-        let answered = self.config.router.then(|| reach::verdict([answers])).flatten();
-        self.at(self.now + within, Event::Answers { host, agent, answered });
-    }
-
-    pub(super) fn answers(&mut self, host: usize, agent: u64, answered: Option<bool>) {
-        if self.hosts[host].agent == agent && self.hosts[host].awake(self.now) {
-            self.feed(host, Input::Reached(answered));
         }
     }
 
@@ -93,7 +60,7 @@ impl World {
         let h = &self.hosts[host];
         let is_missed = |at: At| self.now - at >= self.blind_after();
         // A host that its router does not answer, though it answers others, counts all probes as dropped here.
-        if h.answers_vanish.is_some_and(is_missed) {
+        if h.node.as_ref().is_some_and(|agent| agent.reachability.is_cut_off(h.clock.read(self.now), false)) {
             let others = (0..self.hosts.len()).filter(|other| *other != host);
             let unseen = others.map(|other| (name(other), PerVersion { v4: true, v6: true })).collect();
             return Sight { unseen, arrival: Arrival::Dropped };

@@ -9,7 +9,7 @@ use onemac_core::report::{Heard, HostState, Report, Stamp};
 use onemac_core::view::DefinitionId;
 use onemac_definition::{Definition, Mode, PortRange, Protocol, Service};
 use onemac_sim::clock::MS;
-use onemac_sim::config::{Config, Kind};
+use onemac_sim::config::{Config, Kind, Router};
 use onemac_sim::fault::{AdminCommand, Fault, Incarnation};
 use onemac_sim::name::name;
 use onemac_sim::stories::{asleep, at, config, node, owned, passes, status, violations, whole};
@@ -465,7 +465,7 @@ fn hosts_hand_over_to_the_only_one_of_a_new_definition() {
 /// The agent takes the other host from its checkpoint, and never hears it. No router can tell it that it is not deaf.
 #[test]
 fn a_lease_that_ends_for_a_host_that_died_before_the_agent_started_is_no_trouble() {
-    let mut world = whole(&Config { router: false, ..serve(2) });
+    let mut world = whole(&Config { router: Router::None, ..serve(2) });
     (0..2).for_each(|host| world.kill(host));
     passes(&mut world, 400);
     world.start(1, Incarnation::Same);

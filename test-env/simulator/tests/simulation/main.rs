@@ -5,6 +5,7 @@ mod heirs;
 mod hosts;
 mod moves;
 mod mutations;
+mod pairs;
 mod phases;
 mod principle;
 mod promises;

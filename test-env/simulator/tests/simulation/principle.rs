@@ -9,7 +9,7 @@ use onemac_core::report::{Heard, HostState, Report, Stamp};
 use onemac_core::time::Timing;
 use onemac_sim::check::Checks;
 use onemac_sim::clock::MS;
-use onemac_sim::config::{Config, Kind};
+use onemac_sim::config::{Config, Kind, Router};
 use onemac_sim::fault::{AdminCommand, Fault, Incarnation, Planned};
 use onemac_sim::name::name;
 use onemac_sim::network::Damage;
@@ -473,8 +473,8 @@ fn a_cluster_waits_for_a_foreign_owner_and_a_host_whose_answers_vanish_yields() 
     passes(&mut world, 4900);
     assert_eq!(owned(&world), [0; 3]);
     assert_eq!(world.run(world.now + 3000 * MS, is_whole), Ok(true));
-    world.befall(Fault::AnswersVanish { host: 0, ms: 5000 });
-    passes(&mut world, 3000);
+    world.befall(Fault::AnswersVanish { host: 0, ms: 8000 });
+    passes(&mut world, 5500);
     assert_eq!((owned(&world)[0], owned(&world).iter().sum()), (0, 16));
 }
 
@@ -485,14 +485,15 @@ fn after_a_host_has_become_late_both_ways_all_slices_are_served_again() {
     let bursts = |burst_ms| Damage { burst_ms, ..Damage::default() };
     let plan = [at(4000, Fault::Port { host: 1, into: bursts(687), out: bursts(535), ms: 60_000 })];
     for seed in 60..100 {
-        let config = Config { seed, router: seed % 2 == 1, ..config(4, Partition::Serve) };
+        let router = if seed % 2 == 1 { Router::Plain } else { Router::RateLimited };
+        let config = Config { seed, router, ..config(4, Partition::Serve) };
         let mut world = World::new(config.clone(), &plan, Checks::new(&config, &plan));
         passes(&mut world, 12_000);
         for _ in 0..20 {
             passes(&mut world, 200);
             let owned = owned(&world);
             assert!(
-                owned.iter().sum::<u32>() == 16 && (owned[1] == 0 || !config.router),
+                owned.iter().sum::<u32>() == 16 && (owned[1] == 0 || router != Router::Plain),
                 "{seed}: {owned:?}"
             );
         }

@@ -20,7 +20,7 @@ fn two_thousand_runs_break_no_promise() {
     let counts = summary.counts;
     assert!(counts.faults.values().sum::<u64>() > 20_000 && summary.excused.times > 5, "{counts:?}");
     assert!(
-        counts.faults.len() == 31 && counts.faults.values().all(|&of_a_kind| of_a_kind > 30),
+        counts.faults.len() == 34 && counts.faults.values().all(|&of_a_kind| of_a_kind > 30),
         "{counts:?}"
     );
     // The runs are real in which only one host may notice a fault.

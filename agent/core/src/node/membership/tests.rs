@@ -310,7 +310,7 @@ fn a_host_is_gone_after_an_expiry_and_so_is_what_else_was_heard() {
         peer(&mut node, "a").heard = NOW - ms(ago);
         (peer(&mut node, "c").heard, peer(&mut node, "c").alive) = (NOW - ms(5000), false);
         node.left_definition = Some((OTHER, NOW - ms(ago)));
-        node.unauthenticated.insert("a".into(), NOW - ms(ago) - UNAUTHENTICATED_INTERVAL);
+        node.hear_other_secret(NOW - ms(ago) - UNAUTHENTICATED_INTERVAL, "a".into());
         node.expire(NOW);
         assert_eq!(peer(&mut node, "a").alive, !gone);
         assert_eq!((node.view_stale, node.moves_stale), (gone, gone));
@@ -386,7 +386,7 @@ fn why_a_joining_host_does_not_serve() {
             1740,
             |n| {
                 n.peers.clear();
-                n.unauthenticated.insert("a".into(), NOW);
+                n.hear_other_secret(NOW, "a".into());
             },
             Some(HoldReason::Secret { hosts: names(&["a"]) }),
         ),
@@ -395,7 +395,7 @@ fn why_a_joining_host_does_not_serve() {
             1740,
             |n| {
                 n.peers.remove("a");
-                n.unauthenticated.insert("a".into(), NOW);
+                n.hear_other_secret(NOW, "a".into());
             },
             None,
         ),

@@ -70,11 +70,6 @@ impl Dialogue {
         (self.open, self.misses) = (false, 0);
     }
 
-    /// Whether the last questions have no answer, not a single one.
-    pub fn is_cut_off(&self) -> bool {
-        self.misses >= SILENT
-    }
-
     /// Whether none of the last 32 questions has stayed unanswered.
     pub fn is_calm(&self) -> bool {
         self.history == u32::MAX

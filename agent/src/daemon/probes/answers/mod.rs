@@ -1,5 +1,5 @@
-//! Tests whether clients get answers, by a client's own questions: who has the shared addresses, whose answers to ARP and
-//! neighbour discovery arrive, and whether the clients' routers answer this host. All hosts learn the findings.
+//! Tests whether clients get answers, by a client's own questions: who has the shared addresses, and whose answers to ARP and
+//! neighbour discovery arrive. All hosts learn the findings.
 //!
 //! One host asks for all, and each serving host sends an unsolicited answer now and then. So a host sends and receives some ten
 //! packets a second for this, in a cluster of any size.
@@ -8,17 +8,18 @@ mod dialogue;
 mod problems;
 mod proofs;
 mod stand_in;
-mod wire;
+pub(super) mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use onemac_core::findings::{Fault, Findings, Stranger};
-use onemac_core::node::{Input, LARGE, Node};
+use onemac_core::node::{Input, LARGE};
 use onemac_core::report::HostState;
 use onemac_core::sight::{IpVersion, PerVersion};
 use onemac_core::time::Time;
+use onemac_decisions::agent::Agent;
 use onemac_rules::MacAddr;
 
 use self::dialogue::Dialogue;
@@ -32,7 +33,6 @@ use super::{version_of, versions};
 use crate::daemon::context::Context;
 use crate::kernel::PathState;
 use crate::kernel::discovery::{answer, proof, request};
-use crate::kernel::way_back::WayBack;
 use crate::messages::Warning;
 use crate::setup::DEFAULT_SERVICE;
 
@@ -48,8 +48,8 @@ const JOINING: Duration = Duration::from_millis(300);
 const HOLDS: Duration = Duration::from_millis(1000);
 /// Time for which a stranger is reported after its last answer.
 const STANDS: Duration = Duration::from_secs(5);
-/// Interval of questions to routers, all together.
-const ROUTERS: Duration = Duration::from_secs(1);
+/// Interval of proofs while a peer does not acknowledge this host: it may receive nothing but ARP.
+const URGENT: Duration = Duration::from_millis(150);
 /// Limit of shared addresses that are asked for.
 const ADDRESSES_MAX: usize = 8;
 /// Least protocol of hosts that send proofs.
@@ -59,11 +59,10 @@ const PROVING: u8 = 8;
 pub(super) struct Here<'a> {
     pub(super) now: Time,
     pub(super) context: &'a Context,
-    pub(super) node: &'a Node,
+    pub(super) agent: &'a Agent,
     pub(super) path: &'a PathState,
     pub(super) own: &'a Own,
     pub(super) seen: &'a Seen,
-    pub(super) way_back: &'a WayBack,
 }
 
 /// Questions for one shared address.
@@ -74,12 +73,12 @@ struct Question {
     owner: Option<String>,
 }
 
-/// Router of clients.
-#[derive(Default)]
-struct Router {
-    dialogue: Dialogue,
-    /// MAC address of the router, once it has answered.
-    mac: Option<MacAddr>,
+/// A received frame that concerns the reachability probes.
+pub(super) enum Heard {
+    /// A reply to this host from the machine with this address.
+    Reply(IpAddr, MacAddr),
+    /// A peer's unsolicited ARP reply for a VIP.
+    PeerArp(String),
 }
 
 /// All questions, and their results.
@@ -88,9 +87,10 @@ pub struct Answers {
     wire: Option<Wire>,
     next_turn: Time,
     next_proof: PerVersion<Time>,
+    next_urgent_proof: Time,
     proofs: Proofs,
     questions: BTreeMap<IpAddr, Question>,
-    routers: BTreeMap<IpAddr, Router>,
+    heard: Vec<Heard>,
     /// Last machine outside the cluster that has answered for a shared address, and the time.
     stranger: Option<(Time, Stranger)>,
     /// Last machine of any kind that has answered with the cluster MAC, and the time.
@@ -116,7 +116,7 @@ impl Answers {
             self.forgive(now);
             // A missing link preserves the present knowledge; a missing socket ends it.
             self.holder = self.holder.filter(|_| !here.path.carrier).map(|(_, mac)| (now, mac));
-            return self.tell(now, self.told.0.clone(), here.node.state() == HostState::Joining);
+            return self.tell(now, self.told.0.clone(), here.agent.state() == HostState::Joining);
         };
         for frame in wire.read() {
             self.hear(here, &frame);
@@ -128,12 +128,11 @@ impl Answers {
         }
         let serving = serving(here);
         self.ask_for_addresses(here, &serving, &wire);
-        self.ask_routers(here, &wire);
         self.prove(here, &wire);
         let findings = self.findings(here, &serving);
         self.stand_in(here, &serving, &findings, &wire);
         self.wire = Some(wire);
-        let joins = here.node.state() == HostState::Joining;
+        let joins = here.agent.state() == HostState::Joining;
         if !joins && self.is_calm() {
             self.next_turn = now + CALM_TURN;
         }
@@ -142,26 +141,31 @@ impl Answers {
 
     /// Whether no question has to be repeated soon, and no client waits for this host as a stand-in.
     fn is_calm(&self) -> bool {
-        let questions = self.questions.values().map(|question| &question.dialogue);
-        let mut dialogues = questions.chain(self.routers.values().map(|router| &router.dialogue));
-        !self.stand_in.is_on() && dialogues.all(Dialogue::is_calm)
+        !self.stand_in.is_on() && self.questions.values().all(|question| question.dialogue.is_calm())
+    }
+
+    /// Reads the frames that have arrived, between two turns.
+    pub(super) fn read(&mut self, here: &Here<'_>) {
+        for frame in self.wire.as_ref().map(Wire::read).unwrap_or_default() {
+            self.hear(here, &frame);
+        }
+    }
+
+    /// Returns what has been read for the reachability probes since the last call.
+    pub(super) fn take_heard(&mut self) -> Vec<Heard> {
+        std::mem::take(&mut self.heard)
+    }
+
+    /// Sends a frame on the service interface.
+    pub(super) fn send(&self, frame: Option<Vec<u8>>) {
+        if let Some(wire) = &self.wire {
+            wire.send(frame);
+        }
     }
 
     /// Notes a machine that answers for a shared address, and that the core already knows.
     pub fn held_by(&mut self, now: Time, mac: [u8; 6]) {
         (self.holder, self.told.1) = (Some((now, mac)), Some(mac));
-    }
-
-    /// Returns the routers that answer another host, and not this one.
-    pub(super) fn doubted(&self, context: &Context, node: &Node) -> Vec<IpAddr> {
-        let hosts = || context.definition.hosts.iter().map(|host| &host.name);
-        let others = || hosts().filter(|host| **host != context.host.name && node.living(host).is_some());
-        let answers = |router: &IpAddr| {
-            others().any(|host| node.findings_of(host).routers.get(&router.to_string()) == Some(&true))
-        };
-        let cut_off =
-            self.routers.iter().filter(|(_, router)| router.mac.is_some() && router.dialogue.is_cut_off());
-        cut_off.map(|(address, _)| *address).filter(answers).collect()
     }
 
     fn tell(&mut self, now: Time, findings: Findings, joins: bool) -> Vec<Input> {
@@ -184,25 +188,23 @@ impl Answers {
     fn forgive(&mut self, now: Time) {
         self.proofs.forgive(now);
         self.questions.values_mut().for_each(|question| question.dialogue.forgive());
-        self.routers.values_mut().for_each(|router| router.dialogue.forgive());
     }
 
     /// Reads an answer.
     fn hear(&mut self, here: &Here<'_>, frame: &[u8]) -> Option<()> {
         let (address, mac) = answer(frame)?;
         let from: [u8; 6] = *frame.get(6..)?.first_chunk()?;
-        if let Some(router) = self.routers.get_mut(&address) {
-            router.mac = Some(mac);
-            router.dialogue.answered();
+        let definition = &here.context.definition;
+        if from == here.path.mac {
             return None;
         }
-        let definition = &here.context.definition;
-        if from == here.path.mac || !definition.vips.contains(&address) {
+        if !definition.vips.contains(&address) {
+            self.heard.extend(frame.starts_with(&here.path.mac).then_some(Heard::Reply(address, mac)));
             return None;
         }
         let others = || definition.hosts.iter().filter(|host| host.name != here.context.host.name);
-        let host = others().find(|host| here.node.mac_of(&host.name) == Some(from));
-        let all_known = || others().all(|host| here.node.mac_of(&host.name).is_some());
+        let host = others().find(|host| here.agent.mac_of(&host.name) == Some(from));
+        let all_known = || others().all(|host| here.agent.mac_of(&host.name).is_some());
         let is_cluster_mac = mac.0 == definition.mac.octets();
         let machine = if is_cluster_mac { from } else { mac.0 };
         // A machine with another MAC address is reported, and takes some clients; one with the cluster's would answer all of them
@@ -216,7 +218,10 @@ impl Answers {
                 self.stranger = Some((here.now, stranger));
             }
             // An answer to all machines is a proof.
-            Some(host) if frame[0] & 1 == 1 => self.proofs.heard(here.now, &host.name, version_of(&address)),
+            Some(host) if frame[0] & 1 == 1 => {
+                self.proofs.heard(here.now, &host.name, version_of(&address));
+                self.heard.extend(address.is_ipv4().then(|| Heard::PeerArp(host.name.clone())));
+            }
             Some(host) => {
                 let question = self.questions.get_mut(&address)?;
                 if question.owner.as_ref().is_none_or(|owner| *owner == host.name) {
@@ -230,7 +235,7 @@ impl Answers {
 
     /// Asks for the holders of the shared addresses, if this host is the one to ask.
     fn ask_for_addresses(&mut self, here: &Here<'_>, serving: &[&str], wire: &Wire) {
-        let joins = here.node.state() == HostState::Joining;
+        let joins = here.agent.state() == HostState::Joining;
         if !joins && serving.iter().min() != Some(&here.context.host.name.as_str()) {
             return self.questions.clear();
         }
@@ -256,36 +261,27 @@ impl Answers {
         }
     }
 
-    fn ask_routers(&mut self, here: &Here<'_>, wire: &Wire) {
-        let next_hops = here.way_back.next_hops();
-        self.routers.retain(|router, _| next_hops.contains(router));
-        let interval = ROUTERS * next_hops.len() as u32;
-        for address in &next_hops {
-            let version = version_of(address);
-            let Some(own) = here.own.address(version, &here.context.definition.vips) else { continue };
-            let router = self.routers.entry(*address).or_default();
-            if router.dialogue.ask(here.now, interval) {
-                // Another machine may have taken the place of a silent router.
-                let mac = router.mac.filter(|_| !router.dialogue.is_silent());
-                wire.send(request((MacAddr(here.path.mac), own), *address, mac));
-            }
-        }
-    }
-
     /// Sends the unsolicited answers that are due.
     fn prove(&mut self, here: &Here<'_>, wire: &Wire) {
         let definition = &here.context.definition;
-        if !here.node.state().serves() || definition.hosts.len() < 2 {
+        if !here.agent.state().serves() || definition.hosts.len() < 2 {
             return;
         }
         for (is_second, version) in versions(&definition.vips).into_iter().enumerate() {
             let next = self.next_proof.of_mut(version);
-            if here.now < *next {
+            let is_urgent = version == IpVersion::V4
+                && here.now >= self.next_urgent_proof
+                && here.agent.wants_answers(here.now)
+                && here.agent.unresponsive_peers(here.now).any(|(_, heard)| here.now.since(heard) < URGENT);
+            if is_urgent {
+                self.next_urgent_proof = here.now + URGENT;
+            } else if here.now >= *next {
+                // A late turn does not delay the following proofs.
+                let interval = proofs::interval(definition.hosts.len(), is_second > 0);
+                *next = (*next + interval).max(here.now + interval * 3 / 4);
+            } else {
                 continue;
             }
-            // A late turn does not delay the following proofs.
-            let interval = proofs::interval(definition.hosts.len(), is_second > 0);
-            *next = (*next + interval).max(here.now + interval * 3 / 4);
             let vip = definition.vips.iter().find(|vip| version_of(vip) == version);
             let own = here.own.address(version, &definition.vips).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
             let own = (MacAddr(here.path.mac), own);
@@ -298,7 +294,7 @@ impl Answers {
         let proving: Vec<&str> = serving
             .iter()
             .copied()
-            .filter(|host| *host != here.context.host.name && here.node.speaks(host) >= PROVING)
+            .filter(|host| *host != here.context.host.name && here.agent.speaks(host) >= PROVING)
             .collect();
         self.proofs.expect(here.now, &proving);
         let mut mute: BTreeMap<String, PerVersion<bool>> = BTreeMap::new();
@@ -319,20 +315,20 @@ impl Answers {
         }
         // Hosts with other files are named as such; their first report may come after their answer.
         self.stranger
-            .take_if(|(at, it)| here.now.since(*at) >= STANDS || here.node.is_of_unnamed_host(it.mac));
+            .take_if(|(at, it)| here.now.since(*at) >= STANDS || here.agent.is_of_unnamed_host(it.mac));
         let fault = |Warning { what, advice, .. }| Fault { what, advice };
-        let known = self.routers.iter().filter(|(_, router)| router.mac.is_some());
+        let routers = here.agent.reachability.router_states();
         Findings {
             stranger: self.stranger.as_ref().map(|(_, stranger)| stranger.clone()),
             mute,
-            routers: known.map(|(at, router)| (at.to_string(), !router.dialogue.is_silent())).collect(),
+            routers: routers.map(|(address, replies)| (address.to_string(), replies)).collect(),
             faults: here.context.warnings.of_clients().into_iter().map(fault).collect(),
         }
     }
 
     /// Answers in the place of a host whose answers do not arrive somewhere.
     fn stand_in(&mut self, here: &Here<'_>, serving: &[&str], findings: &Findings, wire: &Wire) {
-        let Here { context, node, path, .. } = here;
+        let Here { context, agent: node, path, .. } = here;
         let others = serving.iter().filter(|host| **host != context.host.name);
         let told = others.flat_map(|host| &node.findings_of(host).mute).chain(&findings.mute);
         let mute: BTreeSet<&str> = told.map(|(host, _)| host.as_str()).collect();
@@ -348,8 +344,8 @@ impl Answers {
 fn serving<'a>(here: &Here<'a>) -> Vec<&'a str> {
     let hosts = here.context.definition.hosts.iter().map(|host| host.name.as_str());
     let serves = |host: &&str| match *host == here.context.host.name {
-        true => here.node.state().serves() && !here.node.is_blind(),
-        false => here.node.living(host).is_some_and(|report| report.state.serves() && !report.blind),
+        true => here.agent.state().serves() && !here.agent.is_blind(),
+        false => here.agent.living(host).is_some_and(|report| report.state.serves() && !report.blind),
     };
     hosts.filter(serves).collect()
 }
@@ -357,7 +353,7 @@ fn serving<'a>(here: &Here<'a>) -> Vec<&'a str> {
 /// Returns the host that answers this asker.
 fn owner<'a>(here: &Here<'a>, asker: IpAddr) -> Option<&'a str> {
     let slice = here.context.slice_of(DEFAULT_SERVICE, asker, None);
-    here.node.table(DEFAULT_SERVICE)?.owner(slice)
+    here.agent.table(DEFAULT_SERVICE)?.owner(slice)
 }
 
 /// Returns an address to ask from, and the host that should answer: another one, if possible; none while slices move.
@@ -369,5 +365,5 @@ fn asker(here: &Here<'_>, version: IpVersion) -> Option<(IpAddr, Option<String>)
         |asker| owner(here, asker).filter(|owner| *owner != here.context.host.name).map(str::to_owned);
     let askers = own.into_iter().chain(none);
     let answered = askers.clone().find_map(|asker| Some((asker, Some(owner(asker)?))));
-    answered.filter(|_| here.node.is_settled()).or_else(|| askers.clone().next().map(|asker| (asker, None)))
+    answered.filter(|_| here.agent.is_settled()).or_else(|| askers.clone().next().map(|asker| (asker, None)))
 }

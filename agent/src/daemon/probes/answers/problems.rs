@@ -9,6 +9,7 @@ use onemac_definition::Definition;
 use onemac_rules::MacAddr;
 
 use super::stand_in::who;
+use crate::conditions::codes;
 use crate::messages::Problem;
 
 /// Returns the problems, with advice.
@@ -47,11 +48,11 @@ impl Told<'_> {
             .collect();
         let problem = |(address, mac): (&str, [u8; 6])| {
             let what = format!(
-                "{} answers for the shared address {address}: a machine outside the cluster",
+                "a machine outside the cluster ({}) is answering for the VIP {address}",
                 MacAddr(mac)
             );
-            let advice = "it takes clients from the cluster: remove the address there (if it is a real server, run `onemac \
-                          realserver apply` on it), then clear the router's ARP entry for it";
+            let advice = "remove the VIP from that machine, because it draws clients away from the cluster (on a real \
+                 server, run `onemac realserver apply`); then clear the router's ARP entry for the VIP";
             Problem::new(what, advice).kind("shared address taken").urgent_if(true)
         };
         strangers.into_iter().map(problem).collect()
@@ -60,9 +61,9 @@ impl Told<'_> {
     fn mute_hosts(&self, serving: &[&str], definition: &Definition) -> Vec<Problem> {
         let mute: BTreeSet<&str> =
             self.hosts.values().flat_map(|findings| findings.mute.keys()).map(String::as_str).collect();
-        let stand_in = who(serving, &mute).map(|host| format!("{host} answers in its place"));
+        let stand_in = who(serving, &mute).map(|host| format!("{host} is replying on its behalf"));
         let effect = stand_in.unwrap_or_else(|| {
-            "no other host can answer in its place, so clients may not find the address".into()
+            "no other host can reply on its behalf, so clients may be unable to resolve the VIP".into()
         });
         let problem = |host: &&str| {
             let misses =
@@ -74,13 +75,14 @@ impl Told<'_> {
                 false => ("neighbour discovery", "neighbour discovery inspection"),
             };
             Problem::new(
-                format!("answers of {host} to {protocol} do not arrive at {by}; {effect}"),
+                format!("{protocol} replies from {host} do not reach {by}; {effect}"),
                 format!(
-                    "its switch port, or its hypervisor, drops answers that name another MAC address than the frame has ({guard}): let \
-                     the port pass {} for the shared addresses",
+                    "its switch port or hypervisor is probably dropping replies that advertise a MAC address other than \
+                     the sender's ({guard}); allow {} for the VIPs on that port",
                     definition.mac
                 ),
             )
+            .code(&codes::network::ARP_REPLIES_BLOCKED)
         };
         mute.iter().map(problem).collect()
     }
@@ -96,6 +98,7 @@ impl Told<'_> {
         let problem = |(fault, hosts): (&Fault, Vec<&str>)| {
             let hosts = hosts.join(", ");
             Problem::new(format!("{hosts}: {}", fault.what), format!("on {hosts}: {}", fault.advice))
+                .code(&codes::cluster::PEER_WARNING)
         };
         faults.into_iter().map(problem).collect()
     }
@@ -113,14 +116,14 @@ impl Told<'_> {
                 (true, _) => return None,
                 (false, false) => (
                     format!(
-                        "the router {router} does not answer {silent}, or only now and then, though it answers {answered}"
+                        "router {router} is not responding reliably to {silent}, although it responds to {answered}"
                     ),
-                    "look at the cable, the switch port and the members of the bond there: what passes between that host and the router \
-                     is lost. If all of it is, other hosts own its slices; else `onemac drain` there sends new clients to them",
+                    "check the cable, switch port and bond members of the affected host. If it has lost the router \
+                     completely, other hosts have taken over its clients; otherwise run `onemac drain` on it",
                 ),
                 (false, true) => (
-                    format!("the router {router} answers no host"),
-                    "check it, and the way to it: clients behind it are not reached",
+                    format!("router {router} is not responding to any host"),
+                    "check the router and the path to it; clients behind it cannot be reached",
                 ),
             };
             Some(Problem::new(what, advice).kind("router").urgent_if(answered.is_empty()))

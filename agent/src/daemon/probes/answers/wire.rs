@@ -12,7 +12,7 @@ use crate::kernel::packet_filter::{
 /// Limit of frames read in one turn.
 const READ_MAX: usize = 256;
 /// Bytes read of a frame: an advertisement with its options.
-const LENGTH: usize = 128;
+pub const LENGTH: usize = 128;
 
 /// Sockets for incoming answers. Packets that the rules drop do not reach them, and cost nothing.
 pub struct Wire {

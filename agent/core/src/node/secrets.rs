@@ -1,0 +1,49 @@
+//! Tie-break between hosts that start with different secrets, and so cannot agree on anything.
+//!
+//! Their messages are unauthenticated, so they only ever delay a start: a serving host ignores them. While no host serves, the sides
+//! take turns in the order of the hosts' names. A side with more than half of the hosts does not wait for its turn.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use serde::Serialize;
+
+use super::{HoldReason, Node};
+use crate::time::Time;
+
+/// A configured host whose datagrams fail authentication.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(super) struct OtherSecret {
+    pub first_heard: Time,
+    pub last_heard: Time,
+}
+
+impl Node {
+    /// Notes a datagram from a configured host's address that failed authentication.
+    pub(super) fn hear_other_secret(&mut self, now: Time, host: String) {
+        let new = OtherSecret { first_heard: now, last_heard: now };
+        self.unauthenticated.entry(host).or_insert(new).last_heard = now;
+    }
+
+    /// Why this joining host must wait for `missing` hosts that use another secret, if it must.
+    pub(super) fn wait_for_other_secret(&self, now: Time, missing: &[String]) -> Option<HoldReason> {
+        let others = || self.unauthenticated.iter().filter(|(host, _)| missing.contains(host));
+        let newest = others().map(|(_, other)| other.first_heard).max()?;
+        if self.is_majority(|_| true) || self.peers.values().any(|p| p.alive && p.report.state.serves()) {
+            return None;
+        }
+        let hosts: Vec<String> = others().map(|(host, _)| host.clone()).collect();
+        let our_first =
+            self.configured().filter(|p| p.alive).map(|p| &p.report.host).fold(&self.me, Ord::min);
+        let ahead = hosts.iter().filter(|host| *host < our_first).count() as u32;
+        // A host that does not hear us serves once it has listened, so the first turn ends later than that. Each turn ends with
+        // an expiry as a candidate, which tells the hosts behind us to keep waiting.
+        let turn = self.listening() + self.timing.silence();
+        let end = newest + (turn + self.expiry()) * ahead + turn;
+        if hosts.iter().any(|host| self.serve_apart.contains_key(host)) || now + self.expiry() < end {
+            return Some(HoldReason::Secret { hosts });
+        }
+        let has_announced = self.candidate_since.is_some_and(|since| now.since(since) >= self.expiry());
+        (now < end || !has_announced).then(|| HoldReason::Listening { missing: missing.to_vec() })
+    }
+}

@@ -1,0 +1,50 @@
+//! Numbers the configs that a host has run, so that the newer of two configs wins whichever host boots first.
+
+use onemac_core::generation::Generation;
+use onemac_core::node::Node;
+use onemac_core::view::DefinitionId;
+use serde::{Deserialize, Serialize};
+
+use super::Named;
+
+/// A config's digest with its generation. The default stands for a host that has none stored yet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct History {
+    /// The digest without the keys that concern one host alone.
+    digest: DefinitionId,
+    /// The generation of that config.
+    pub generation: Generation,
+}
+
+impl History {
+    /// Returns the history of an agent that starts with this config. Nothing is known about the age of a file that has changed
+    /// while no agent ran, so it starts a new lineage.
+    pub(super) fn continued(self, config: &Named) -> History {
+        if self.digest == config.common {
+            return self;
+        }
+        let Generation { number, lineage } = self.generation;
+        let hash =
+            blake3::hash(&[&config.common.0[..], &number.to_le_bytes(), &lineage.to_le_bytes()].concat());
+        let lineage = u64::from_le_bytes(std::array::from_fn(|i| hash.as_bytes()[i]));
+        History { digest: config.common, generation: Generation { number: 0, lineage } }
+    }
+
+    /// Gives a config that has just come into force by `apply` or `reload` a number above those of all other known configs.
+    pub(super) fn advance(&mut self, node: &Node, config: &Named) {
+        if std::mem::replace(&mut self.digest, config.common) == config.common {
+            return;
+        }
+        let others = node.generations().filter(|(_, is_ours)| !is_ours).map(|(generation, _)| generation);
+        let newest = others.fold(self.generation, Ord::max);
+        self.generation = Generation { number: newest.number.saturating_add(1), ..newest };
+        self.adopt(node);
+    }
+
+    /// Takes over the highest generation among the hosts with the same config. Returns whether ours has changed.
+    pub(super) fn adopt(&mut self, node: &Node) -> bool {
+        let same = node.generations().filter(|(_, is_ours)| *is_ours).map(|(generation, _)| generation);
+        let newest = same.fold(self.generation, Ord::max);
+        std::mem::replace(&mut self.generation, newest) != newest
+    }
+}

@@ -1,0 +1,324 @@
+//! Probes the router, or a neighbour on a network without one, to learn whether this host's own network path works.
+//!
+//! A host whose peers stop acknowledging it cannot tell from their silence who has failed. If a machine outside the cluster still
+//! replies, the fault is not its own. Probes are ARP requests and neighbour solicitations from the host's own address, because every
+//! machine must answer those. One goes out each second; a short burst follows when a result is needed quickly.
+//!
+//! This file schedules the probes. `target` keeps the statistics of one machine, and `self_check` draws the conclusion.
+
+mod self_check;
+mod target;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use onemac_core::time::{Time, Timing};
+
+pub use self::self_check::{LOSSY_PATIENCE, Traffic, Unresponsive};
+use self::self_check::{SelfCheck, Witness};
+use self::target::Target;
+
+/// Interval of the regular probes to all routers together.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which a regular probe counts as lost.
+const TIMEOUT: Duration = Duration::from_millis(400);
+/// Number of probes in a burst, and number of replies with which it passes.
+const BURST: u32 = 4;
+const PASS: u32 = 3;
+/// Length of a burst that is not for the self-check.
+const BURST_LENGTH: Duration = Duration::from_millis(200);
+/// Token bucket for all probes: one token every 800 ms, and at most 40.
+const TOKEN: Duration = Duration::from_millis(800);
+const BUCKET: u32 = 40;
+
+/// An ARP request or neighbour solicitation to send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Probe {
+    /// The address to resolve.
+    pub target: IpAddr,
+    /// The MAC address to send it to. Without one it is broadcast, so that a replaced router is found.
+    pub mac: Option<[u8; 6]>,
+}
+
+/// Several probes to one machine in quick succession.
+#[derive(Debug)]
+struct Burst {
+    target: IpAddr,
+    /// Whether the self-check waits for the result.
+    for_self_check: bool,
+    sent: u32,
+    replies: u32,
+    /// Time of the next probe, or of the result.
+    next: Time,
+}
+
+/// The probes of one host and their results.
+#[derive(Debug)]
+pub struct Reachability {
+    timing: Timing,
+    routers: Vec<IpAddr>,
+    neighbours: Vec<IpAddr>,
+    targets: BTreeMap<IpAddr, Target>,
+    next_round: Time,
+    rounds: usize,
+    /// Index of the neighbour that is probed. It advances when that one does not reply.
+    neighbour: usize,
+    burst: Option<Burst>,
+    /// When the token bucket will be full again.
+    full_at: Time,
+    self_check: Option<SelfCheck>,
+}
+
+impl Reachability {
+    /// Creates the state without any target.
+    pub fn new(timing: Timing) -> Self {
+        Reachability {
+            timing,
+            routers: Vec::new(),
+            neighbours: Vec::new(),
+            targets: BTreeMap::new(),
+            next_round: Time::default(),
+            rounds: 0,
+            neighbour: 0,
+            burst: None,
+            full_at: Time::default(),
+            self_check: None,
+        }
+    }
+
+    /// Sets the machines to probe. They must be outside the cluster, and this host needs an address of its own to probe them from:
+    /// a probe from the unspecified address would look like duplicate address detection.
+    pub fn set_targets(&mut self, routers: &[IpAddr], neighbours: &[IpAddr]) {
+        if (routers, neighbours) == (&self.routers[..], &self.neighbours[..]) {
+            return;
+        }
+        if self.targets.is_empty() {
+            self.next_round = Time::default();
+        }
+        let current = self.current_neighbour();
+        self.neighbour = neighbours.iter().position(|it| Some(*it) == current).unwrap_or(0);
+        (self.routers, self.neighbours) = (routers.to_vec(), neighbours.to_vec());
+        let mut known = std::mem::take(&mut self.targets);
+        for address in routers.iter().chain(neighbours) {
+            self.targets.entry(*address).or_insert_with(|| known.remove(address).unwrap_or_default());
+        }
+        self.burst.take_if(|burst| !self.targets.contains_key(&burst.target));
+    }
+
+    /// Whether neighbours are needed as targets, because no router replies.
+    pub fn needs_neighbours(&self) -> bool {
+        !self.routers().any(|(_, router)| router.is_promising())
+    }
+
+    /// Takes a reply that was addressed to this host.
+    pub fn reply(&mut self, now: Time, address: IpAddr, mac: [u8; 6]) {
+        let Some(target) = self.targets.get_mut(&address) else { return };
+        target.mac = Some(mac);
+        match &mut self.burst {
+            Some(burst) if burst.target == address => burst.replies += 1,
+            _ if target.deadline.take().is_some() => target.record_regular(now, true),
+            _ => return,
+        }
+        let is_regular = self.burst.as_ref().is_none_or(|burst| burst.target != address);
+        self.self_check.iter_mut().for_each(|check| check.replied(address, is_regular));
+    }
+
+    /// Whether [`Self::observe`] should be told of clients' frames. Capturing them costs CPU time, so this is rarely true.
+    pub fn wants_traffic(&self) -> bool {
+        self.self_check.as_ref().is_some_and(SelfCheck::wants_traffic)
+    }
+
+    /// Takes a frame that says something about this host's network path.
+    pub fn observe(&mut self, traffic: Traffic) {
+        let Some(check) = &mut self.self_check else { return };
+        let is_from_target = match traffic {
+            Traffic::Routed => !self.routers.is_empty(),
+            Traffic::Local(mac) | Traffic::Arp(mac) => self.targets.values().any(|it| it.mac == Some(mac)),
+            Traffic::PeerArp => false,
+        };
+        check.observe(traffic, is_from_target);
+    }
+
+    /// Whether a self-check is under way. It needs [`Self::poll`] after every step of the agent.
+    pub fn is_checking(&self) -> bool {
+        self.self_check.is_some()
+    }
+
+    /// Returns the time of the next [`Self::poll`], if there is anything to probe.
+    pub fn due(&self) -> Option<Time> {
+        let deadlines = self.targets.values().filter_map(|target| target.deadline);
+        let next = self.burst.as_ref().map_or(self.next_round, |burst| burst.next);
+        deadlines.chain([next]).min().filter(|_| !self.targets.is_empty())
+    }
+
+    /// Advances to `now`, and returns the probes to send. All received replies must have been passed to [`Self::reply`] before.
+    /// `peers` is `None` while enough peers acknowledge this host.
+    pub(crate) fn poll(&mut self, now: Time, peers: Option<Unresponsive>) -> Vec<Probe> {
+        self.follow_peers(now, peers);
+        self.expire(now);
+        self.finish_burst(now);
+        if self.burst.is_none() {
+            self.start_burst(now);
+        }
+        let probes = match self.burst {
+            Some(_) => self.continue_burst(now).into_iter().collect(),
+            None => self.round(now),
+        };
+        // Probes of one round go to different machines.
+        self.full_at = self.full_at.max(now) + if probes.is_empty() { Duration::ZERO } else { TOKEN };
+        probes.into_iter().map(|target| Probe { target, mac: self.targets[&target].unicast() }).collect()
+    }
+
+    /// Whether this host's network path works; `None` if that is unknown or does not matter.
+    pub(crate) fn verdict(&self, now: Time) -> Option<bool> {
+        self.self_check.as_ref()?.verdict(now, &self.timing)
+    }
+
+    /// Whether the self-check has failed, even if this host serves because no better one does.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.self_check.as_ref().is_some_and(SelfCheck::has_failed)
+    }
+
+    /// Returns each router that has ever replied, and whether it replies reliably now.
+    pub fn router_states(&self) -> impl Iterator<Item = (IpAddr, bool)> {
+        let known = self.routers().filter(|(_, router)| router.mac.is_some());
+        known.map(|(address, router)| (address, router.is_reliable()))
+    }
+
+    /// Notes which routers reply to another host.
+    pub(crate) fn compare(&mut self, now: Time, replies_to_peer: impl Fn(IpAddr) -> bool) {
+        for (address, target) in &mut self.targets {
+            let since = &mut target.replies_to_peer_since;
+            *since = since.or(Some(now)).filter(|_| replies_to_peer(*address));
+        }
+    }
+
+    /// Whether all routers of an IP version miss most of this host's probes while they reply to another host. Then this host's
+    /// replies to clients are lost too, and that host can serve them.
+    pub fn is_cut_off(&self, now: Time, ipv6: bool) -> bool {
+        let mut routers = self.routers().filter(|(address, _)| address.is_ipv6() == ipv6).peekable();
+        routers.peek().is_some() && routers.all(|(_, router)| router.fails_only_here(now))
+    }
+
+    fn routers(&self) -> impl Iterator<Item = (IpAddr, &Target)> {
+        self.routers.iter().map(|address| (*address, &self.targets[address]))
+    }
+
+    fn current_neighbour(&self) -> Option<IpAddr> {
+        self.neighbours.get(self.neighbour % self.neighbours.len().max(1)).copied()
+    }
+
+    fn follow_peers(&mut self, now: Time, peers: Option<Unresponsive>) {
+        let Some(peers) = peers else {
+            self.self_check.take_if(|check| check.suspend(now, &self.timing));
+            return;
+        };
+        // A fault of this host silences the peers and the targets at the same moment.
+        let onset = peers.last_heard.unwrap_or(now);
+        let neighbour = self.current_neighbour();
+        let witnesses = self.targets.iter().map(|(address, target)| {
+            let is_router = self.routers.contains(address);
+            let was_dependable = target.was_dependable_at(onset, is_router);
+            let rank = (was_dependable, is_router || Some(*address) == neighbour, target.last_reply);
+            (
+                rank,
+                Witness { address: *address, was_dependable, should_reply: target.should_reply(is_router) },
+            )
+        });
+        let best = witnesses.max_by_key(|(rank, _)| *rank).map(|(_, witness)| witness);
+        self.self_check.get_or_insert_default().follow(now, peers, best, &self.timing);
+    }
+
+    /// Counts the regular probes that have timed out.
+    fn expire(&mut self, now: Time) {
+        let neighbour = self.current_neighbour();
+        for (address, target) in &mut self.targets {
+            if target.deadline.take_if(|deadline| now >= *deadline).is_some() {
+                target.record_regular(now, false);
+                self.neighbour += usize::from(Some(*address) == neighbour);
+                self.self_check.iter_mut().for_each(|check| check.missed(*address));
+            }
+        }
+    }
+
+    /// Returns the target that needs a burst, and whether that is for the self-check.
+    fn wanted_burst(&self) -> Option<(IpAddr, bool)> {
+        let for_check = self.self_check.as_ref().and_then(SelfCheck::wanted_burst);
+        let for_check = for_check.filter(|address| self.targets.contains_key(address));
+        let changed = || self.targets.iter().find(|(_, target)| target.wants_burst());
+        for_check.map(|address| (address, true)).or_else(|| changed().map(|(address, _)| (*address, false)))
+    }
+
+    fn start_burst(&mut self, now: Time) {
+        let Some((target, for_self_check)) = self.wanted_burst() else { return };
+        // Other bursts leave enough tokens for two self-checks, which cannot wait.
+        let reserve = if for_self_check { 0 } else { 2 * BURST };
+        if self.full_at.since(now) <= TOKEN * (BUCKET - BURST - reserve) {
+            self.targets.entry(target).or_default().deadline = None;
+            self.burst = Some(Burst { target, for_self_check, sent: 0, replies: 0, next: now });
+        }
+    }
+
+    /// Evaluates a burst that is over. One for the self-check ends as soon as it has passed.
+    fn finish_burst(&mut self, now: Time) {
+        let is_over = |burst: &mut Burst| {
+            burst.sent == BURST && now >= burst.next || burst.for_self_check && burst.replies >= PASS
+        };
+        let Some(burst) = self.burst.take_if(is_over) else { return };
+        let has_passed = burst.replies >= PASS;
+        if let Some(check) = self.self_check.as_mut().filter(|_| burst.for_self_check) {
+            check.finished(has_passed);
+        }
+        // A router may be too slow for the self-check of a short lease, and still lose nothing.
+        let was_patient = self.length(&burst) >= BURST_LENGTH / 2;
+        let probes = if has_passed { burst.replies.min(burst.sent) } else { BURST * u32::from(was_patient) };
+        if probes > 0 {
+            self.targets.entry(burst.target).or_default().record_burst(
+                now,
+                probes,
+                burst.replies.min(probes),
+                burst.for_self_check,
+            );
+        }
+    }
+
+    /// Returns the target of the burst if its next probe is due.
+    fn continue_burst(&mut self, now: Time) -> Option<IpAddr> {
+        let gap = self.length(self.burst.as_ref()?) / BURST;
+        let burst = self.burst.as_mut().filter(|burst| now >= burst.next)?;
+        (burst.sent, burst.next) = (burst.sent + 1, now + gap);
+        Some(burst.target)
+    }
+
+    /// A self-check's burst is short enough that a faulty host reports its fault before its peers' leases expire.
+    fn length(&self, burst: &Burst) -> Duration {
+        let Timing { heartbeat, lease } = self.timing;
+        match burst.for_self_check {
+            true => (lease.saturating_sub(heartbeat * 5) / 2).max(heartbeat / 2).min(TIMEOUT),
+            false => BURST_LENGTH,
+        }
+    }
+
+    /// Returns the targets of the regular probes that are due: one router, and one neighbour if no router replies.
+    fn round(&mut self, now: Time) -> Vec<IpAddr> {
+        if now < self.next_round || self.targets.is_empty() {
+            return Vec::new();
+        }
+        self.next_round = now + INTERVAL;
+        if self.wanted_burst().is_some_and(|(_, for_self_check)| for_self_check) {
+            // It is waiting for tokens.
+            return Vec::new();
+        }
+        let router = self.routers.get(self.rounds % self.routers.len().max(1)).copied();
+        self.rounds += 1;
+        let neighbour = self.current_neighbour().filter(|it| self.needs_neighbours() && Some(*it) != router);
+        let round: Vec<IpAddr> = router.into_iter().chain(neighbour).collect();
+        for address in &round {
+            self.targets.entry(*address).or_default().deadline = Some(now + TIMEOUT);
+        }
+        round
+    }
+}

@@ -1,0 +1,176 @@
+//! Decides whether a host whose peers do not acknowledge it is the faulty one.
+//!
+//! A missing reply alone never keeps a host from serving, because the router may have failed together with the peer. After a failed
+//! burst the host stays out of service only while no client reaches it, or while a peer that can serve may be running.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use onemac_core::time::{Time, Timing};
+
+/// Time for which a host that loses most incoming frames assumes that a silent peer is still running.
+pub const LOSSY_PATIENCE: Duration = Duration::from_secs(20);
+
+/// The peers that may be running and do not acknowledge this host in time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Unresponsive {
+    /// How many of them were heard within the last two expiries.
+    pub recent: usize,
+    /// When one was last heard whose own self-check has not failed.
+    pub last_heard: Option<Time>,
+    /// Whether this host is serving.
+    pub is_serving: bool,
+}
+
+/// A received frame that says something about this host's network path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Traffic {
+    /// An IP packet to the cluster MAC from a client beyond a router.
+    Routed,
+    /// An IP packet to the cluster MAC, or a neighbour solicitation for a VIP, from the neighbour with this MAC address.
+    Local([u8; 6]),
+    /// An ARP request for a VIP from the neighbour with this MAC address.
+    Arp([u8; 6]),
+    /// An unsolicited ARP reply, which only a serving agent sends, from an unresponsive peer.
+    PeerArp,
+}
+
+/// The machine whose reply is most certain.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Witness {
+    pub address: IpAddr,
+    /// Whether it was replying to nearly every probe when the peers were last heard.
+    pub was_dependable: bool,
+    /// Whether there is other evidence that it replies to a host with a working link.
+    pub should_reply: bool,
+}
+
+/// The evidence collected since the peers stopped acknowledging this host.
+#[derive(Debug, Default)]
+pub(super) struct SelfCheck {
+    peers: Unresponsive,
+    /// When the last peer became unresponsive.
+    since: Time,
+    /// Since when the peers have been responsive again.
+    suspended: Option<Time>,
+    /// The machine that bursts go to.
+    witness: Option<Witness>,
+    wants_burst: bool,
+    /// Result of the last burst.
+    passed: Option<bool>,
+    /// Number of regular probes in a row that were answered.
+    regular_replies: u32,
+    has_clients: bool,
+    receives_ip: bool,
+    hears_peer_by_arp: bool,
+    /// Whether frames seem to get lost on the way to this host: some arrive from a machine whose others do not.
+    is_lossy: bool,
+}
+
+impl SelfCheck {
+    /// Takes the present state of the peers and the best machine to probe. Starts over when another peer becomes unresponsive.
+    pub fn follow(&mut self, now: Time, peers: Unresponsive, best: Option<Witness>, timing: &Timing) {
+        if self.suspended.take().is_some() {
+            (self.passed, self.wants_burst) = (None, true);
+        }
+        let has_news = peers.recent > self.peers.recent && !self.has_failed() && !self.is_lossy;
+        if has_news || self.witness.is_none() && best.is_some() {
+            let witness =
+                best.map(|it| Witness { was_dependable: it.was_dependable && peers.recent > 0, ..it });
+            *self = SelfCheck { since: now, witness, wants_burst: best.is_some(), ..SelfCheck::default() };
+        } else if let Some((before, heard)) = self.peers.last_heard.zip(peers.last_heard) {
+            self.is_lossy |= self.passed == Some(false) && heard.since(before) > timing.silence();
+        }
+        if let Some((witness, best)) = self.witness.as_mut().zip(best) {
+            witness.should_reply = best.should_reply;
+        }
+        self.peers = peers;
+    }
+
+    /// Notes that the peers are responsive, and returns whether the check is over. A host that loses most frames receives a timely
+    /// acknowledgement now and then, so a failed check is kept for a while.
+    pub fn suspend(&mut self, now: Time, timing: &Timing) -> bool {
+        self.is_lossy |= self.has_failed();
+        !self.is_lossy || now.since(*self.suspended.get_or_insert(now)) >= timing.expiry() * 2
+    }
+
+    /// Notes a reply. One to a regular probe calls for another burst, unless the last one has passed.
+    pub fn replied(&mut self, address: IpAddr, is_regular: bool) {
+        self.receives_ip |= address.is_ipv6();
+        if !is_regular || self.passed == Some(true) {
+            return;
+        }
+        self.witness.iter_mut().for_each(|witness| witness.address = address);
+        (self.regular_replies, self.wants_burst) = (self.regular_replies + 1, true);
+        // A router with a rate limit passes no burst, and there is no sign of a peer that could do better.
+        if self.regular_replies >= 2 && !self.has_heard_peer() {
+            self.finished(true);
+        }
+    }
+
+    /// Notes a lost regular probe. It calls for another burst only while an unresponsive peer may be serving.
+    pub fn missed(&mut self, address: IpAddr) {
+        if self.witness.is_some_and(|witness| witness.address == address) {
+            self.regular_replies = 0;
+            self.wants_burst |= self.passed == Some(true) && self.has_heard_peer() && self.peers.recent > 0;
+        }
+    }
+
+    /// Notes a frame, and whether it has come from or through a probed machine.
+    pub fn observe(&mut self, traffic: Traffic, is_from_target: bool) {
+        match traffic {
+            Traffic::Routed | Traffic::Local(_) => (self.has_clients, self.receives_ip) = (true, true),
+            Traffic::Arp(_) => self.has_clients = true,
+            Traffic::PeerArp => self.hears_peer_by_arp |= !self.has_heard_peer(),
+        }
+        // That machine is running, so its replies should arrive too. It may also have just come back.
+        if is_from_target && self.passed != Some(true) && !std::mem::replace(&mut self.is_lossy, true) {
+            self.wants_burst = true;
+        }
+    }
+
+    /// Returns the machine that a burst should go to now.
+    pub fn wanted_burst(&self) -> Option<IpAddr> {
+        self.witness.filter(|_| self.wants_burst).map(|witness| witness.address)
+    }
+
+    /// Takes the result of a burst.
+    pub fn finished(&mut self, passed: bool) {
+        (self.passed, self.wants_burst) = (Some(passed), false);
+        self.is_lossy &= !passed;
+    }
+
+    /// Whether clients' frames could change the verdict.
+    pub fn wants_traffic(&self) -> bool {
+        match self.passed {
+            Some(true) => self.hears_peer_by_arp && !self.receives_ip,
+            _ => !self.peers.is_serving || self.wants_burst || self.has_failed() && !self.is_lossy,
+        }
+    }
+
+    /// Whether replies are missing that should have come.
+    pub fn has_failed(&self) -> bool {
+        let is_evidence = |it: Witness| it.was_dependable || it.should_reply && self.has_heard_peer();
+        self.passed == Some(false) && self.witness.is_some_and(is_evidence)
+    }
+
+    /// Whether this host's network path works well enough to serve; `None` if that is unknown.
+    pub fn verdict(&self, now: Time, timing: &Timing) -> Option<bool> {
+        let peer_is_silent_for = |time| self.peers.last_heard.is_none_or(|heard| now.since(heard) >= time);
+        if self.suspended.is_some() {
+            None
+        } else if self.passed == Some(true) {
+            // A port filter may pass ARP and nothing else.
+            Some(self.receives_ip || !self.hears_peer_by_arp)
+        } else if self.has_failed() {
+            let patience = if self.is_lossy { LOSSY_PATIENCE } else { timing.expiry() };
+            Some(self.has_clients && peer_is_silent_for(patience))
+        } else {
+            (self.has_clients && !self.wants_burst && peer_is_silent_for(timing.expiry() * 2)).then_some(true)
+        }
+    }
+
+    fn has_heard_peer(&self) -> bool {
+        self.peers.last_heard > Some(self.since)
+    }
+}

@@ -1,0 +1,152 @@
+//! The results of the probes to one machine.
+
+use std::time::Duration;
+
+use onemac_core::time::Time;
+
+/// Losses among the last 8 probes at which a machine counts as failing.
+const FAILING: u32 = 5;
+/// Losses among the last 32 probes above which a machine counts as lossy, and above which it stays so.
+const LOSSY: u32 = 8;
+const STILL_LOSSY: u32 = 3;
+/// Time within which every host notices that a router has failed or returned. Until then the hosts' results may differ.
+const NOTICED: Duration = Duration::from_secs(3);
+/// Age at which a reply says nothing about the present.
+const STALE: Duration = Duration::from_secs(10);
+/// Number of replies after which a burst tests again whether the machine rate-limits ARP.
+const CALIBRATE_EVERY: u32 = 64;
+
+/// A router or a neighbour.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Target {
+    /// Its MAC address, once it has replied.
+    pub mac: Option<[u8; 6]>,
+    /// When the outstanding regular probe times out.
+    pub deadline: Option<Time>,
+    pub last_reply: Option<Time>,
+    /// Since when another host has reported without a break that this machine replies to it.
+    pub replies_to_peer_since: Option<Time>,
+    /// The last 32 probes, the newest in bit 0. A set bit is a lost probe.
+    losses: u32,
+    failing_since: Option<Time>,
+    is_lossy: bool,
+    /// When it last stopped being dependable.
+    undependable_since: Option<Time>,
+    regular_replies: u32,
+    /// Number of bursts still to be sent to test for a rate limit.
+    calibrations: u8,
+    /// Since when it is known to ignore bursts. Missing replies to a burst then mean nothing.
+    rate_limited_since: Option<Time>,
+}
+
+impl Target {
+    /// Records the result of a regular probe.
+    pub fn record_regular(&mut self, now: Time, replied: bool) {
+        self.record(now, replied);
+        if replied {
+            self.calibrations = match self.regular_replies {
+                // Common limits allow five at once, so one burst would not reach them.
+                0 => 2,
+                count => self.calibrations.max(count.is_multiple_of(CALIBRATE_EVERY).into()),
+            };
+            self.regular_replies = self.regular_replies.wrapping_add(1);
+        }
+    }
+
+    /// Records the result of a burst. One for the self-check is no calibration: the fault may be this host's.
+    pub fn record_burst(&mut self, now: Time, probes: u32, replies: u32, for_self_check: bool) {
+        let has_passed = probes - replies <= 1;
+        if self.calibrations > 0 && !for_self_check {
+            self.calibrations = if has_passed { self.calibrations - 1 } else { 0 };
+            self.rate_limited_since = self.rate_limited_since.or(Some(now)).filter(|_| !has_passed);
+        }
+        if has_passed || self.rate_limited_since.is_none() {
+            (0..probes).for_each(|probe| self.record(now, probe < replies));
+        }
+    }
+
+    fn record(&mut self, now: Time, replied: bool) {
+        if replied {
+            self.last_reply = Some(now);
+        } else if self.is_dependable() {
+            self.undependable_since = Some(now);
+        }
+        self.losses = self.losses << 1 | u32::from(!replied);
+        if self.lost_of_last(8) >= FAILING {
+            self.failing_since.get_or_insert(now);
+        } else if self.lost_of_last(8) == 0 && self.failing_since.take().is_some() {
+            // An outage that is over says nothing about the quality of the link. It may have looked like a rate limit, too.
+            self.losses = 0;
+            self.calibrations = self.rate_limited_since.is_some().into();
+        }
+        self.is_lossy = match self.is_lossy {
+            true => self.losses.count_ones() > STILL_LOSSY,
+            // A few long runs of losses are reboots.
+            false => self.losses.count_ones() > LOSSY && runs(self.losses) > STILL_LOSSY,
+        };
+    }
+
+    /// Whether it was replying to nearly every probe at this time, so that a missing reply since then means something. A router gets
+    /// the benefit of the doubt until it has been probed.
+    pub fn was_dependable_at(&self, time: Time, is_router: bool) -> bool {
+        self.last_reply.map_or(is_router, |reply| time.since(reply) < STALE)
+            && self.rate_limited_since.is_none_or(|since| since > time)
+            && (self.is_dependable() || self.undependable_since > Some(time))
+    }
+
+    /// Whether it is known to be running and to reply to bursts. Only other hosts' results say that of a router.
+    pub fn should_reply(&self, is_router: bool) -> bool {
+        let is_running = if is_router { self.replies_to_peer_since } else { self.last_reply }.is_some();
+        is_running && self.rate_limited_since.is_none()
+    }
+
+    /// Whether it has replied to one of its last probes, or has not been probed yet.
+    pub fn is_promising(&self) -> bool {
+        self.lost_of_last(2) < if self.mac.is_some() { 2 } else { 1 }
+    }
+
+    /// Whether it neither fails nor loses many probes.
+    pub fn is_reliable(&self) -> bool {
+        self.failing_since.is_none() && !self.is_lossy
+    }
+
+    /// Whether a burst is due: as a calibration, or because the last result contradicts its state.
+    pub fn wants_burst(&self) -> bool {
+        let has_changed = match self.failing_since {
+            Some(_) => self.lost_of_last(1) == 0,
+            None => self.mac.is_some() && !self.is_lossy && self.lost_of_last(1) == 1,
+        };
+        self.calibrations > 0 || has_changed && self.rate_limited_since.is_none()
+    }
+
+    /// Whether it fails for this host and replies to another one.
+    pub fn fails_only_here(&self, now: Time) -> bool {
+        let has_lasted = |since: Option<Time>| since.is_some_and(|since| now.since(since) >= NOTICED);
+        // A router that goes down or comes up loses one run of probes. Scattered losses rule that out at once.
+        let is_scattered = runs(self.losses & 0xff) > 1;
+        self.mac.is_some()
+            && self.failing_since.is_some()
+            && self.lost_of_last(4) > 0
+            && self.rate_limited_since.is_none()
+            && has_lasted(self.replies_to_peer_since)
+            && (is_scattered || has_lasted(self.failing_since))
+    }
+
+    /// Returns the MAC address to send the next probe to.
+    pub fn unicast(&self) -> Option<[u8; 6]> {
+        self.mac.filter(|_| self.lost_of_last(1) == 0)
+    }
+
+    fn is_dependable(&self) -> bool {
+        self.lost_of_last(3) == 0 && self.losses.count_ones() <= 1
+    }
+
+    fn lost_of_last(&self, probes: u32) -> u32 {
+        (self.losses & ((1 << probes) - 1)).count_ones()
+    }
+}
+
+/// Returns the number of runs of set bits.
+fn runs(bits: u32) -> u32 {
+    (bits & !(bits << 1)).count_ones()
+}

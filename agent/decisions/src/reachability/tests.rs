@@ -1,0 +1,216 @@
+use super::*;
+
+const ROUTER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
+const ROUTER_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
+const OTHER_MAC: [u8; 6] = [2, 0, 0, 0, 0, 2];
+
+/// A host with one router and the default timing, stepped every 10 ms.
+struct Host {
+    reachability: Reachability,
+    ms: u64,
+    peers: Option<Unresponsive>,
+    probes: u32,
+}
+
+impl Host {
+    /// Returns a host whose router has replied to everything for a minute.
+    fn healthy() -> Self {
+        let mut host = Host::new();
+        host.run(60_000, |_| true);
+        host
+    }
+
+    fn new() -> Self {
+        let timing = Timing { heartbeat: Duration::from_millis(100), lease: Duration::from_millis(800) };
+        let mut reachability = Reachability::new(timing);
+        reachability.set_targets(&[ROUTER], &[]);
+        Host { reachability, ms: 1000, peers: None, probes: 0 }
+    }
+
+    fn now(&self) -> Time {
+        Time::from_millis(self.ms)
+    }
+
+    /// Lets time pass. `replies` gets the number of each probe.
+    fn run(&mut self, ms: u64, mut replies: impl FnMut(u32) -> bool) {
+        for _ in 0..ms / 10 {
+            self.ms += 10;
+            self.reachability.compare(self.now(), |_| true);
+            for probe in self.reachability.poll(self.now(), self.peers) {
+                self.probes += 1;
+                if replies(self.probes) {
+                    self.reachability.reply(self.now(), probe.target, ROUTER_MAC);
+                }
+            }
+        }
+    }
+
+    /// Notes that the peer was heard just now, and does not acknowledge this host.
+    fn hear_peer(&mut self) {
+        self.peers = Some(Unresponsive { recent: 1, last_heard: Some(self.now()), is_serving: true });
+    }
+
+    fn verdict(&self) -> Option<bool> {
+        self.reachability.verdict(self.now())
+    }
+
+    /// Lets the peer and the router fall silent together.
+    fn lose_both(&mut self) {
+        self.hear_peer();
+        self.run(200, |_| false);
+        assert_eq!(self.verdict(), Some(false));
+    }
+}
+
+#[test]
+fn self_check_passes_when_only_the_peer_fails() {
+    let mut host = Host::healthy();
+    host.hear_peer();
+    host.run(200, |_| true);
+    assert_eq!(host.verdict(), Some(true));
+}
+
+#[test]
+fn self_check_fails_right_after_startup() {
+    Host::new().lose_both();
+}
+
+#[test]
+fn router_that_failed_before_the_peer_proves_nothing() {
+    let mut host = Host::healthy();
+    host.run(3000, |_| false);
+    host.hear_peer();
+    host.run(5000, |_| false);
+    assert_eq!(host.verdict(), None);
+}
+
+#[test]
+fn router_that_rate_limits_bursts_proves_nothing() {
+    let mut host = Host::new();
+    let mut last_reply = 0;
+    for _ in 0..6000 {
+        let ms = host.ms;
+        host.run(10, |_| ms >= last_reply + 500 && std::mem::replace(&mut last_reply, ms) < ms);
+    }
+    host.hear_peer();
+    host.run(200, |_| false);
+    assert_eq!(host.verdict(), None);
+}
+
+#[test]
+fn failed_host_serves_again_when_the_router_returns() {
+    let mut host = Host::healthy();
+    host.lose_both();
+    host.run(60_000, |_| false);
+    assert_eq!(host.verdict(), Some(false), "no client needs it");
+    host.run(1200, |_| true);
+    assert_eq!(host.verdict(), Some(true));
+}
+
+#[test]
+fn failed_host_serves_when_a_local_client_arrives_and_no_peer_is_heard() {
+    for traffic in [Traffic::Arp(OTHER_MAC), Traffic::Local(OTHER_MAC)] {
+        let mut host = Host::healthy();
+        host.lose_both();
+        host.reachability.observe(traffic);
+        host.run(700, |_| false);
+        assert_eq!(host.verdict(), Some(true));
+    }
+}
+
+#[test]
+fn lossy_host_stays_down_while_it_hears_its_peer_now_and_then() {
+    let mut host = Host::healthy();
+    host.lose_both();
+    host.reachability.observe(Traffic::Routed);
+    for _ in 0..5 {
+        host.run(19_000, |_| false);
+        assert_eq!(host.verdict(), Some(false));
+        host.hear_peer();
+    }
+    host.run(20_000, |_| false);
+    assert_eq!(host.verdict(), Some(true), "a lossy host is better than none");
+}
+
+#[test]
+fn failed_host_serves_when_its_peer_has_failed_too() {
+    let mut host = Host::healthy();
+    host.lose_both();
+    host.reachability.observe(Traffic::Routed);
+    host.peers = Some(Unresponsive { recent: 1, last_heard: None, is_serving: false });
+    host.run(10, |_| false);
+    assert_eq!((host.verdict(), host.reachability.has_failed()), (Some(true), true));
+}
+
+#[test]
+fn host_that_hears_its_peer_only_by_arp_fails_until_an_ip_packet_arrives() {
+    let mut host = Host::healthy();
+    host.hear_peer();
+    host.run(200, |_| true);
+    host.reachability.observe(Traffic::PeerArp);
+    host.reachability.observe(Traffic::Arp(ROUTER_MAC));
+    assert_eq!(host.verdict(), Some(false));
+    host.reachability.observe(Traffic::Routed);
+    assert_eq!(host.verdict(), Some(true));
+}
+
+#[test]
+fn router_gets_about_one_probe_a_second_in_every_steady_state() {
+    let routers: [fn(u32) -> bool; 4] = [|_| true, |_| false, |n| n % 2 == 0, |n| n % 10 > 0];
+    for (replies, peer_flaps) in routers.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let mut host = Host::healthy();
+        host.probes = 0;
+        for _ in 0..1000 {
+            host.run(300, replies);
+            match host.peers {
+                None if peer_flaps => host.hear_peer(),
+                _ => host.peers = None,
+            }
+        }
+        assert!((290..=300 * 5 / 4 + BUCKET).contains(&host.probes), "{} probes in 300 s", host.probes);
+    }
+}
+
+#[test]
+fn scattered_loss_cuts_a_host_off_sooner_than_total_loss() {
+    let cut_off_after = |replies: fn(u32) -> bool| {
+        let mut host = Host::healthy();
+        let from = host.ms;
+        while !host.reachability.is_cut_off(host.now(), false) && host.ms < from + 60_000 {
+            host.run(10, replies);
+        }
+        host.ms - from
+    };
+    assert!(cut_off_after(|n| n % 4 == 0) < 3000);
+    // The other hosts need time to notice that the router itself is down.
+    assert!((3000..5000).contains(&cut_off_after(|_| false)));
+    assert_eq!(cut_off_after(|n| n % 10 > 0), 60_000);
+}
+
+#[test]
+fn router_counts_as_reliable_soon_after_an_outage() {
+    let mut host = Host::healthy();
+    for down_ms in [40_000, 3000, 3000] {
+        host.run(down_ms, |_| false);
+        assert!(host.reachability.router_states().eq([(ROUTER, false)]));
+        host.run(3000, |_| true);
+        assert!(host.reachability.router_states().eq([(ROUTER, true)]));
+    }
+}
+
+#[test]
+fn neighbours_are_tried_in_turn_until_one_replies() {
+    let neighbours = [7, 8, 9].map(|n| IpAddr::from([192, 0, 2, n]));
+    let mut reachability = Host::new().reachability;
+    reachability.set_targets(&[], &neighbours);
+    let mut probed: Vec<IpAddr> = Vec::new();
+    for now in (1000..5000).step_by(100).map(Time::from_millis) {
+        for Probe { target, .. } in reachability.poll(now, None) {
+            probed.extend((probed.last() != Some(&target)).then_some(target));
+            if target == neighbours[1] {
+                reachability.reply(now, target, OTHER_MAC);
+            }
+        }
+    }
+    assert_eq!(probed, [0, 1].map(|n| neighbours[n]));
+}

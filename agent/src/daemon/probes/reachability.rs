@@ -1,0 +1,126 @@
+//! Carries out the agent's reachability probes ([`onemac_decisions::reachability`]): sends them, and passes on what arrives.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use onemac_core::sight::IpVersion;
+use onemac_core::time::Time;
+use onemac_decisions::agent::Agent;
+use onemac_decisions::reachability::Traffic;
+use onemac_definition::Definition;
+use onemac_rules::MacAddr;
+
+use super::answers::{Heard, Here};
+use super::sockets::Own;
+use super::targets::{self, Neighbours};
+use super::{Probes, tap, version_of};
+use crate::daemon::context::Context;
+use crate::gossip::probe;
+use crate::kernel::discovery::{asked, request};
+use crate::kernel::packet::PacketSocket;
+use crate::kernel::{Kernel, PathState};
+
+/// Interval at which the list of targets is updated.
+const UPDATE: Duration = Duration::from_millis(100);
+
+/// The I/O state of the reachability probes.
+#[derive(Default)]
+pub(super) struct Prober {
+    neighbours: Neighbours,
+    next_update: Time,
+    /// Socket for clients' frames, open only while the agent asks for them.
+    clients: Option<PacketSocket>,
+}
+
+impl Probes {
+    /// Passes replies and clients' frames to the agent, and sends the probes that are due. Never waits.
+    pub fn check_reachability(
+        &mut self,
+        now: Time,
+        context: &Context,
+        agent: &mut Agent,
+        path: &PathState,
+        kernel: &Kernel,
+    ) {
+        let definition = &context.definition;
+        self.update_targets(now, definition, agent, path, kernel);
+        let is_due = agent.is_probing_due(now);
+        if is_due {
+            self.answers.read(&Here { now, context, agent, path, own: &self.own, seen: &self.seen });
+        }
+        for heard in self.answers.take_heard() {
+            match heard {
+                Heard::Reply(address, mac) => agent.reachability.reply(now, address, mac.0),
+                Heard::PeerArp(host) => agent.heard_peer_by_arp(now, &host),
+            }
+        }
+        if !is_due {
+            return;
+        }
+        for frame in self.prober.clients.iter().flat_map(tap::frames) {
+            let source = frame.get(6..).and_then(|rest| rest.first_chunk().copied());
+            let source = source.filter(|mac| *mac != path.mac && !targets::is_host(definition, agent, *mac));
+            if let Some(traffic) = source.and_then(|mac| client_traffic(&frame, mac, definition, &self.own)) {
+                agent.reachability.observe(traffic);
+            }
+        }
+        for probe in agent.probe(now) {
+            let own = self.own.address(version_of(&probe.target), &definition.vips);
+            let from = own.map(|own| (MacAddr(path.mac), own));
+            self.answers.send(from.and_then(|from| request(from, probe.target, probe.mac.map(MacAddr))));
+        }
+        let is_wanted = agent.reachability.wants_traffic();
+        self.prober.clients.take_if(|socket| !is_wanted || !socket.is_on(path.index));
+        if is_wanted && self.prober.clients.is_none() {
+            self.prober.clients = tap::open_with_requests(path.index, definition.mac.octets()).ok();
+        }
+    }
+
+    fn update_targets(
+        &mut self,
+        now: Time,
+        definition: &Definition,
+        agent: &mut Agent,
+        path: &PathState,
+        kernel: &Kernel,
+    ) {
+        if now < self.prober.next_update {
+            return;
+        }
+        self.prober.next_update = now + UPDATE;
+        let mut routers = targets::routers(definition, kernel.way_back.next_hops());
+        let mut neighbours = Vec::new();
+        // Neighbours serve only the self-check, which a cluster of one host never needs.
+        if definition.hosts.len() > 1 && agent.reachability.needs_neighbours() {
+            self.prober.neighbours.refresh(now, &path.name);
+            neighbours = self.prober.neighbours.outside(definition, agent);
+            neighbours.retain(|neighbour| !routers.contains(neighbour));
+        }
+        let can_probe = |target: &IpAddr| {
+            path.carrier && self.own.address(version_of(target), &definition.vips).is_some()
+        };
+        routers.retain(can_probe);
+        neighbours.retain(can_probe);
+        agent.reachability.set_targets(&routers, &neighbours);
+        for version in IpVersion::BOTH {
+            kernel
+                .way_back
+                .set_cut_off(version, agent.reachability.is_cut_off(now, version == IpVersion::V6));
+        }
+    }
+}
+
+/// Classifies a frame that a client, or its router, has sent towards a VIP.
+fn client_traffic(frame: &[u8], source: [u8; 6], definition: &Definition, own: &Own) -> Option<Traffic> {
+    if let Some((_, target)) = asked(frame) {
+        let traffic = if target.is_ipv4() { Traffic::Arp(source) } else { Traffic::Local(source) };
+        return definition.vips.contains(&target).then_some(traffic);
+    }
+    let client = match frame.get(12..14)? {
+        [0x08, 0x00] => IpAddr::from(*frame.get(26..)?.first_chunk::<4>()?),
+        [0x86, 0xdd] => IpAddr::from(*frame.get(22..)?.first_chunk::<16>()?),
+        _ => return None,
+    };
+    let traffic = if own.is_on_link(client) { Traffic::Local(source) } else { Traffic::Routed };
+    (frame.starts_with(&definition.mac.octets()) && !probe::is_one(frame)).then_some(traffic)
+}

@@ -1,0 +1,112 @@
+//! Finds the machines that reachability probes can go to: routers and neighbours that are not part of the cluster.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use onemac_core::node::Node;
+use onemac_core::time::Time;
+use onemac_definition::{Definition, ServerAddress};
+use parking_lot::Mutex;
+
+/// Interval at which the kernel's ARP table is read while neighbours are needed.
+const REFRESH: Duration = Duration::from_secs(1);
+/// Maximum number of neighbours that are tried.
+const NEIGHBOURS_MAX: usize = 8;
+
+/// An entry of the kernel's ARP table.
+type Entry = (Ipv4Addr, [u8; 6]);
+
+/// The neighbours on the service interface.
+#[derive(Default)]
+pub(super) struct Neighbours {
+    entries: Arc<Mutex<Vec<Entry>>>,
+    next_refresh: Time,
+}
+
+impl Neighbours {
+    /// Rereads the ARP table if that is due, on another thread because the table may be large.
+    pub(super) fn refresh(&mut self, now: Time, interface: &str) {
+        if now < self.next_refresh {
+            return;
+        }
+        self.next_refresh = now + REFRESH;
+        let (entries, interface) = (Arc::clone(&self.entries), interface.to_owned());
+        tokio::task::spawn_blocking(move || {
+            let table = std::fs::read_to_string("/proc/net/arp").unwrap_or_default();
+            // Clients of the VIPs are neighbours on the interface that has the VIPs.
+            *entries.lock() = parse(&table, [&interface, &crate::instance::names().shared]);
+        });
+    }
+
+    /// Returns the neighbours that are not part of the cluster.
+    pub(super) fn outside(&self, definition: &Definition, node: &Node) -> Vec<IpAddr> {
+        let entries = self.entries.lock();
+        let outside = entries.iter().filter(|(_, mac)| !is_host(definition, node, *mac));
+        let addresses = outside.map(|(address, _)| IpAddr::from(*address));
+        addresses.filter(|address| !is_member(definition, *address)).take(NEIGHBOURS_MAX).collect()
+    }
+}
+
+/// Whether a MAC address belongs to another host of the cluster.
+pub(super) fn is_host(definition: &Definition, node: &Node, mac: [u8; 6]) -> bool {
+    definition.hosts.iter().any(|host| node.mac_of(&host.name) == Some(mac))
+}
+
+/// Whether an address is a host's, a real server's or a VIP. Such a machine may fail together with a host, or sit behind the same
+/// broken link, so its replies say nothing about the path to the clients.
+fn is_member(definition: &Definition, address: IpAddr) -> bool {
+    let backends = definition.services.iter().filter_map(|service| service.backends.as_ref());
+    let mut servers = backends.flat_map(|backends| &backends.servers);
+    definition.vips.contains(&address)
+        || definition.hosts.iter().any(|host| host.gossip.ip() == address)
+        || servers.any(|server| server.address == ServerAddress::Ip(address))
+}
+
+/// Returns the next hops that are not part of the cluster, each once.
+pub(super) fn routers(definition: &Definition, mut next_hops: Vec<IpAddr>) -> Vec<IpAddr> {
+    next_hops.retain(|address| !is_member(definition, *address));
+    next_hops.sort_unstable();
+    next_hops.dedup();
+    next_hops
+}
+
+/// Returns the resolved entries of `/proc/net/arp` on these interfaces. Its columns are `address type flags MAC mask device`.
+fn parse(table: &str, interfaces: [&str; 2]) -> Vec<Entry> {
+    const RESOLVED: u32 = 2;
+    let entry = |line: &str| {
+        let [address, _, flags, mac, _, device] = line.split_whitespace().collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let flags = u32::from_str_radix(flags.strip_prefix("0x")?, 16).ok()?;
+        let mac: Vec<u8> = mac.split(':').filter_map(|byte| u8::from_str_radix(byte, 16).ok()).collect();
+        let entry = (address.parse().ok()?, mac.try_into().ok()?);
+        (flags & RESOLVED != 0 && interfaces.contains(&device)).then_some(entry)
+    };
+    table.lines().filter_map(entry).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_resolved_entries_on_our_interfaces_are_neighbours() {
+        let table = "IP address       HW type     Flags       HW address            Mask     Device\n\
+                     10.0.0.7         0x1         0x2         02:00:00:00:00:07     *        onemac0\n\
+                     10.0.0.8         0x1         0x0         00:00:00:00:00:00     *        eth0\n\
+                     10.0.0.9         0x1         0x2         02:00:00:00:00:09     *        eth0\n\
+                     172.17.0.2       0x1         0x2         02:00:00:00:00:06     *        docker0\n";
+        let entry = |n: u8| (Ipv4Addr::new(10, 0, 0, n), [2, 0, 0, 0, 0, n]);
+        assert_eq!(parse(table, ["eth0", "onemac0"]), [entry(7), entry(9)]);
+    }
+
+    #[test]
+    fn next_hops_inside_the_cluster_are_not_probed() {
+        let text = "{ cluster: c, secret_file: s, vips: [192.0.2.53],
+            hosts: [{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }] }";
+        let definition = onemac_definition::parse("", text).unwrap();
+        let hops = [1, 11, 53, 1].map(|n| IpAddr::from([192, 0, 2, n]));
+        assert_eq!(routers(&definition, hops.to_vec()), hops[..1]);
+    }
+}

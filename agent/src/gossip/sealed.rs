@@ -1,0 +1,61 @@
+//! Encrypts commands and their replies between hosts, because `onemac apply` sends configs, which may hold credentials.
+//!
+//! The cipher is AES-256-GCM with a random nonce and a key derived from the cluster's secret. Replays and the sender's
+//! identity are checked by the datagram's own authentication ([`super::auth`]).
+
+use openssl::symm::{Cipher, decrypt_aead, encrypt_aead};
+use serde::{Deserialize, Serialize};
+
+use super::peer_message::PeerMessage;
+
+/// The first protocol whose hosts can decrypt.
+pub const PROTOCOL: u8 = 9;
+
+/// An encrypted [`PeerMessage`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sealed {
+    nonce: [u8; 12],
+    tag: [u8; 16],
+    ciphertext: Vec<u8>,
+}
+
+impl Sealed {
+    /// Encrypts a message; `None` if OpenSSL or the system's random numbers fail.
+    pub fn new(message: &PeerMessage, secret: &[u8; 32]) -> Option<Self> {
+        let (nonce, mut tag): ([u8; 12], _) = (crate::random::bytes().ok()?, [0; 16]);
+        let ciphertext =
+            encrypt_aead(Cipher::aes_256_gcm(), &key(secret), Some(&nonce), &[], &message.encode(), &mut tag)
+                .ok()?;
+        Some(Sealed { nonce, tag, ciphertext })
+    }
+
+    /// Decrypts the message; `None` if it was encrypted with another secret.
+    pub fn open(&self, secret: &[u8; 32]) -> Option<PeerMessage> {
+        let Sealed { nonce, tag, ciphertext } = self;
+        let plain =
+            decrypt_aead(Cipher::aes_256_gcm(), &key(secret), Some(nonce), &[], ciphertext, tag).ok()?;
+        PeerMessage::decode(&plain).filter(|message| !matches!(message, PeerMessage::Sealed(_)))
+    }
+}
+
+fn key(secret: &[u8; 32]) -> [u8; 32] {
+    blake3::derive_key("onemac 2026-12 encryption of commands", secret)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::messages::AdminCommand;
+
+    #[test]
+    fn only_the_same_secret_decrypts_an_unmodified_message() {
+        let command = AdminCommand::Apply { definition: "password: hunter2".into(), force: false };
+        let message = PeerMessage::Command { id: 7, command };
+        let mut sealed = Sealed::new(&message, &[1; 32]).unwrap();
+        assert!(!PeerMessage::Sealed(sealed.clone()).encode().windows(7).any(|bytes| bytes == b"hunter2"));
+        assert_ne!(sealed, Sealed::new(&message, &[1; 32]).unwrap(), "nonces must differ");
+        assert_eq!((sealed.open(&[1; 32]), sealed.open(&[2; 32])), (Some(message), None));
+        sealed.ciphertext[0] ^= 1;
+        assert_eq!(sealed.open(&[1; 32]), None);
+    }
+}

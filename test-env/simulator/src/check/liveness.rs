@@ -1,0 +1,118 @@
+//! Checks that clients are served within a bound whenever they can reach a healthy host, even while faults persist.
+//!
+//! The bound runs from the last change: a fault that begins or ends, or an operator's action. Hold-downs do not pause it. It is not
+//! checked while the links between particular hosts are faulty, or while hosts have a faulty kernel or different configs or releases;
+//! `served` covers different configs.
+
+use std::time::Duration;
+
+use onemac_core::node::Partition;
+use onemac_decisions::reachability::LOSSY_PATIENCE;
+
+use crate::clock::{At, MS, nanos};
+use crate::config::{Config, slowest};
+use crate::mask::Mask;
+use crate::name::{index, name};
+use crate::network::Damage;
+use crate::world::{Host, Violation, World};
+
+#[derive(Debug, Default)]
+pub(super) struct Liveness {
+    /// Time of the last change, or the last time at which all was served that could be.
+    since: At,
+}
+
+/// Returns the time within which a host notices that its routers reply only to other hosts, and its slices have moved.
+pub fn cut_off_bound(config: &Config) -> At {
+    slowest(Duration::from_secs(5) + config.timing.heartbeat * 12)
+}
+
+/// Returns the bound while the faults of this world persist.
+pub fn bound(world: &World) -> At {
+    let config = &world.config;
+    let agents = || world.hosts.iter().filter_map(|host| Some((host, host.node.as_ref()?)));
+    let more = |(host, agent): (&Host, &onemac_decisions::agent::Agent)| match () {
+        () if host.port != Default::default() => slowest(LOSSY_PATIENCE),
+        () if host.deaf > 0 && !host.unplugged => slowest(agent.isolation_limit()),
+        () if host.is_useless() && !host.unplugged => cut_off_bound(config),
+        () => 0,
+    };
+    // An idle network delays the first client's frame.
+    config.healing_bound() + config.frames_every_ms * MS + agents().map(more).max().unwrap_or(0)
+}
+
+impl Liveness {
+    pub(super) fn stirs(&mut self, now: At) {
+        self.since = now;
+    }
+
+    pub(super) fn check(&mut self, world: &World) -> Result<(), Violation> {
+        // No bound is shorter, so most of the time nothing needs to be computed.
+        if world.now - self.since < nanos(world.config.timing.heartbeat) {
+            return Ok(());
+        }
+        let unserved = if is_covered(world) { unserved(world) } else { Vec::new() };
+        if unserved.is_empty() {
+            self.since = world.now;
+        } else if world.now - self.since > bound(world) {
+            let text = format!("slices {unserved:?} are unserved for {} ms", (world.now - self.since) / MS);
+            return Err(Violation { at: world.now, property: "clients of a healthy host are served", text });
+        }
+        Ok(())
+    }
+}
+
+/// Whether the present faults are of the kinds for which the bound holds.
+fn is_covered(world: &World) -> bool {
+    let agents =
+        || world.hosts.iter().filter_map(|host| Some((host.version, host.node.as_ref()?.definition())));
+    let is_working = |host: &Host| {
+        host.kernel.refuses == 0
+            && host.kernel.stuck_until.max(host.kernel.no_renewals_until).max(host.paused_until) <= world.now
+    };
+    world.has_clients()
+        && world.foreign_owners == 0
+        && world.network.is_healthy()
+        && world.hosts.iter().all(is_working)
+        && agents().all(|agent| Some(agent) == agents().next())
+}
+
+/// Returns the slices that a healthy host could serve and that no reachable host serves.
+fn unserved(world: &World) -> Vec<u32> {
+    let serves = world.serves();
+    let reachable = world.hosts.iter().zip(&serves).filter(|(host, _)| !host.is_useless());
+    let served = reachable.fold(Mask::default(), |all, (_, slices)| all.or(slices));
+    let slices = world.config.slices;
+    if served.len() == slices * world.config.services.len() as u32 {
+        return Vec::new();
+    }
+    let is_healthy = |host: usize| {
+        let h = &world.hosts[host];
+        h.node.is_some() && !h.is_leaving() && !h.is_useless() && h.port == <(Damage, Damage)>::default()
+    };
+    let Some(agent) =
+        (0..world.hosts.len()).find(|host| is_healthy(*host)).and_then(|h| world.hosts[h].node.as_ref())
+    else {
+        return Vec::new();
+    };
+    let cluster = agent.definitions.start().cluster;
+    let has_quorum = world.config.partition == Partition::Serve
+        || Partition::Majority.suffices(&cluster, |host| index(host).is_some_and(is_healthy));
+    let mut members = world.members(is_healthy);
+    members.values_mut().for_each(|member| (member.eligible, member.blind) = (true, false));
+    // Beside a host of release 0.1, drained hosts and those without weight serve no one.
+    if !(0..world.hosts.len())
+        .any(|host| world.config.is_earlier_release(host) && cluster.hosts.contains_key(&name(host)))
+    {
+        members.values_mut().for_each(|member| member.serve_last());
+    }
+    let servable = cluster
+        .services
+        .iter()
+        .zip(0..)
+        .filter(|(service, _)| has_quorum && service.table(&cluster, &members).owner(0).is_some());
+    servable
+        .flat_map(|(_, i)| i * slices..(i + 1) * slices)
+        .filter(|slice| !served.contains(*slice))
+        .collect()
+}

@@ -1,0 +1,123 @@
+//! The router, or the neighbours on a network without one: it replies to probes, and clients' frames come through it.
+
+use std::net::IpAddr;
+use std::rc::Rc;
+
+use onemac_core::findings::Findings;
+use onemac_core::node::Input;
+use onemac_decisions::reachability::Traffic;
+
+use super::{Event, World};
+use crate::clock::{At, MS};
+use crate::config::Router;
+use crate::name::name;
+use crate::network::Content;
+
+/// Address and MAC address of the machine that hosts probe.
+const ADDRESS: [u8; 4] = [10, 0, 255, 1];
+const MAC: [u8; 6] = [2, 0, 0, 0, 255, 1];
+/// MAC address of the other clients on a network without a router.
+const OTHER_MAC: [u8; 6] = [2, 0, 0, 0, 255, 2];
+/// Rate limit of [`Router::RateLimited`]: one reply a second, and bursts of five.
+const LIMIT: (At, u64) = (1000 * MS, 5);
+
+/// State of the machine that hosts probe.
+#[derive(Debug, Default)]
+pub struct RouterState {
+    /// Number of faults because of which it is down.
+    pub down: u32,
+    /// When its token bucket will be full again.
+    full_at: At,
+}
+
+impl World {
+    /// Whether clients' frames reach the hosts' network. On a flat network other clients remain when one neighbour is unplugged.
+    pub fn has_clients(&self) -> bool {
+        self.config.frames_every_ms > 0 && (self.router.down == 0 || self.config.router == Router::None)
+    }
+
+    /// Lets a frame of a client reach every host that can be reached.
+    pub(super) fn client(&mut self) {
+        self.at(self.now + self.config.frames_every_ms * MS, Event::Client);
+        if !self.has_clients() {
+            return;
+        }
+        let is_probed = self.router.down == 0;
+        let traffic = match self.config.router {
+            Router::None => Traffic::Local(if is_probed { MAC } else { OTHER_MAC }),
+            Router::Plain | Router::RateLimited => Traffic::Routed,
+        };
+        for host in 0..self.hosts.len() {
+            let h = &mut self.hosts[host];
+            if !h.is_reached() || self.dice.chance(h.port.0.loss) {
+                continue;
+            }
+            h.knows_neighbour |= is_probed;
+            if let Some(agent) = h.node.as_mut().filter(|agent| agent.reachability.wants_traffic()) {
+                agent.reachability.observe(traffic);
+            }
+            self.framed(host);
+        }
+    }
+
+    /// Tells an agent its targets, and passes the results of its probes on to its peers.
+    pub(super) fn update_targets(&mut self, host: usize) {
+        let h = &mut self.hosts[host];
+        let Some(agent) = h.node.as_mut().filter(|_| h.paused_until <= self.now) else { return };
+        let target = [IpAddr::from(ADDRESS)];
+        let (routers, neighbours): (&[IpAddr], &[IpAddr]) = match self.config.router {
+            _ if h.unplugged => (&[], &[]),
+            Router::None if h.knows_neighbour => (&[], &target),
+            Router::None => (&[], &[]),
+            _ => (&target, &[]),
+        };
+        agent.reachability.set_targets(routers, neighbours);
+        let known = &agent.findings_of(&name(host)).routers;
+        if !agent.reachability.router_states().map(|(_, replies)| replies).eq(known.values().copied()) {
+            let routers = agent.reachability.router_states().map(|(at, replies)| (at.to_string(), replies));
+            let findings = Findings { routers: routers.collect(), ..Findings::default() };
+            self.feed(host, Input::Findings(Box::new(findings)));
+        } else if agent.is_probing_due(h.clock.read(self.now)) {
+            self.follow_up(host);
+        }
+    }
+
+    /// Sends an agent's probes that are due.
+    pub(super) fn send_probes(&mut self, host: usize) {
+        let h = &mut self.hosts[host];
+        let now = h.clock.read(self.now);
+        let Some(agent) = h.node.as_mut().filter(|agent| agent.is_probing_due(now)) else { return };
+        for _ in agent.probe(now) {
+            self.counts.router_probes += 1;
+            let h = &self.hosts[host];
+            let ((into, out), agent) = (h.port, h.agent);
+            let is_connected =
+                h.mute == 0 && h.answers_vanish.is_none() && h.off_the_wire == 0 && !h.unplugged;
+            let frame = Content::Frame(Rc::from([0; 64]));
+            let there = out.pass(&mut self.dice, self.now, &frame).filter(|_| is_connected);
+            let replied = there.filter(|at| self.router_replies(*at));
+            if let Some(at) = replied.and_then(|at| into.pass(&mut self.dice, at + MS, &frame)) {
+                self.at(at, Event::Reply { host, agent });
+            }
+        }
+    }
+
+    fn router_replies(&mut self, at: At) -> bool {
+        let (interval, burst) = LIMIT;
+        let has_token = self.router.full_at < at + interval * burst;
+        if self.config.router == Router::RateLimited && has_token && self.router.down == 0 {
+            self.router.full_at = self.router.full_at.max(at) + interval;
+        }
+        self.router.down == 0 && has_token
+    }
+
+    /// Lets a reply arrive. A paused agent finds it in its socket before it counts any probe as lost.
+    pub(super) fn reply(&mut self, host: usize, agent: u64) {
+        let h = &mut self.hosts[host];
+        let is_received = h.agent == agent && h.deaf == 0 && h.off_the_wire == 0 && !h.unplugged;
+        if let Some(agent) = h.node.as_mut().filter(|_| is_received) {
+            agent.reachability.reply(h.clock.read(self.now), ADDRESS.into(), MAC);
+            self.framed(host);
+        }
+    }
+}

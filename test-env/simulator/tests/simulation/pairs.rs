@@ -1,0 +1,147 @@
+//! Two hosts behind an ordinary router, and clusters that boot with different files.
+
+use onemac_core::node::Partition;
+use onemac_sim::clock::MS;
+use onemac_sim::config::{Config, Router};
+use onemac_sim::fault::{Fault, Incarnation};
+use onemac_sim::stories::{at, config, node, owned, passes, violations, whole};
+use onemac_sim::world::World;
+
+const FOREVER: u64 = 3_600_000;
+const ROUTERS: [Router; 3] = [Router::Plain, Router::RateLimited, Router::None];
+
+fn pairs(routers: &[Router]) -> impl Iterator<Item = Config> {
+    let pair =
+        |router: Router| (0..5).map(move |seed| Config { seed, router, ..config(2, Partition::Serve) });
+    routers.iter().copied().flat_map(pair)
+}
+
+/// Fails unless the hosts come to own these numbers of slices within `ms`.
+fn assert_owned_within(world: &mut World, ms: u64, slices: [u32; 2]) {
+    let reached = world.run(world.now + ms * MS, |world| owned(world) == slices);
+    assert_eq!(reached, Ok(true), "{:?} with {:?}", owned(world), world.config);
+}
+
+fn boot(world: &mut World, host: usize) {
+    world.befall(Fault::Start { host, incarnation: Incarnation::Later });
+}
+
+#[test]
+fn failover_takes_one_expiry_behind_any_router() {
+    for config in pairs(&ROUTERS) {
+        let mut world = whole(&config);
+        let incarnation = node(&world, 1).incarnation();
+        world.befall(Fault::PowerCut { host: 0 });
+        assert_owned_within(&mut world, 1100, [0, 16]);
+        assert_eq!(node(&world, 1).incarnation(), incarnation);
+    }
+}
+
+#[test]
+fn survivor_serves_when_the_only_known_neighbour_fails_with_its_peer() {
+    for config in pairs(&[Router::None]) {
+        let mut world = whole(&config);
+        world.befall(Fault::RouterDown { ms: FOREVER });
+        world.befall(Fault::PowerCut { host: 0 });
+        assert_owned_within(&mut world, 3000, [0, 16]);
+    }
+}
+
+#[test]
+fn survivor_serves_when_the_router_returns() {
+    for (config, down_ms) in pairs(&[Router::Plain]).zip([2000, 30_000].into_iter().cycle()) {
+        let mut world = whole(&config);
+        world.befall(Fault::RouterDown { ms: down_ms });
+        world.befall(Fault::PowerCut { host: 0 });
+        passes(&mut world, down_ms);
+        assert_owned_within(&mut world, 3000, [0, 16]);
+    }
+}
+
+#[test]
+fn lone_host_that_stopped_receiving_yields_to_a_peer_that_boots() {
+    for config in pairs(&ROUTERS) {
+        let mut world = whole(&config);
+        world.befall(Fault::PowerCut { host: 1 });
+        passes(&mut world, 5000);
+        world.befall(Fault::Deaf { host: 0, ms: FOREVER });
+        boot(&mut world, 1);
+        assert_owned_within(&mut world, 11_000, [0, 16]);
+    }
+}
+
+#[test]
+fn hold_down_ends_when_the_serving_host_becomes_unhealthy() {
+    let mut config = config(2, Partition::Serve);
+    config.services[0].ill_serve = false;
+    let mut world = whole(&config);
+    for _ in 0..2 {
+        world.befall(Fault::Deaf { host: 0, ms: 1000 });
+        passes(&mut world, 4000);
+    }
+    assert_eq!(owned(&world), [0, 16], "the second fault is followed by a hold-down of 10 s");
+    world.befall(Fault::Ill { host: 1, service: 0, ms: FOREVER });
+    assert_owned_within(&mut world, 1000, [16, 0]);
+}
+
+#[test]
+fn exactly_one_host_serves_when_they_boot_with_different_secrets() {
+    for (config, delay_ms) in pairs(&ROUTERS).zip((0..).step_by(150)) {
+        let mut world = whole(&config);
+        world.befall(Fault::OldSecret { host: 0 });
+        (0..2).for_each(|host| world.befall(Fault::PowerCut { host }));
+        let first = config.seed as usize % 2;
+        boot(&mut world, first);
+        passes(&mut world, delay_ms);
+        boot(&mut world, 1 - first);
+        for ms in [3000, 20_000] {
+            passes(&mut world, ms);
+            assert!(matches!(owned(&world)[..], [16, 0] | [0, 16]), "{delay_ms}: {:?}", owned(&world));
+        }
+    }
+}
+
+#[test]
+fn newer_config_wins_whichever_host_boots_first() {
+    for (config, first) in pairs(&[Router::Plain, Router::None]).zip([0, 1].into_iter().cycle()) {
+        let mut world = whole(&config);
+        world.befall(Fault::PowerCut { host: 0 });
+        passes(&mut world, 2000);
+        world.befall(Fault::Stage { host: 1, definition: 1 });
+        passes(&mut world, 500);
+        world.befall(Fault::PowerCut { host: 1 });
+        for host in [first, 1 - first] {
+            boot(&mut world, host);
+            passes(&mut world, 3000);
+        }
+        assert_eq!(owned(&world), [0, 16], "host {first} booted first");
+    }
+}
+
+/// ns1 rejoins while ns0 cannot write its checkpoint, so the agent that resumes from it believes that it is alone.
+#[test]
+fn agent_that_resumes_from_an_outdated_checkpoint_acquires_nothing_twice() {
+    let plan = [
+        at(3000, Fault::PowerCut { host: 1 }),
+        at(4500, Fault::NoCheckpoint { host: 0, ms: 1510, removed: false }),
+        at(4600, Fault::Start { host: 1, incarnation: Incarnation::Later }),
+        at(6000, Fault::Kill { host: 0 }),
+        at(6020, Fault::Start { host: 0, incarnation: Incarnation::Same }),
+    ];
+    for partition in [Partition::Serve, Partition::Majority] {
+        assert_eq!(violations(30, None, &plan, &config(2, partition)), []);
+    }
+}
+
+#[test]
+fn router_gets_about_one_probe_a_second_while_the_peer_is_down() {
+    for config in pairs(&ROUTERS) {
+        let mut world = whole(&config);
+        world.befall(Fault::PowerCut { host: 0 });
+        passes(&mut world, 5000);
+        let before = world.counts.router_probes;
+        passes(&mut world, 100_000);
+        let probes = world.counts.router_probes - before;
+        assert!((90..=125).contains(&probes), "{probes} probes in 100 s with {:?}", config.router);
+    }
+}
