@@ -42,6 +42,7 @@ mod netns;
 pub mod numbered;
 mod open_vswitch;
 mod own_files;
+pub mod pair;
 mod ping;
 mod process;
 mod real_server;

@@ -13,6 +13,7 @@ mod healing;
 mod health;
 mod hostile;
 mod listing;
+mod pair;
 mod queries;
 mod size;
 mod slices;
@@ -40,6 +41,7 @@ enum Command {
     Health(health::Options),
     Hostile(hostile::Options),
     Listing(listing::Options),
+    Pair(pair::Options),
     Queries(queries::Options),
     Size(size::Options),
     Slices(slices::Options),
@@ -69,6 +71,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Health(options) => health::run(options).map(success),
         Command::Hostile(options) => hostile::run(options),
         Command::Listing(options) => listing::run(options).map(success),
+        Command::Pair(options) => pair::run(options).map(success),
         Command::Queries(options) => queries::run(options).map(success),
         Command::Size(options) => size::run(options).map(success),
         Command::Slices(options) => slices::run(options).map(success),

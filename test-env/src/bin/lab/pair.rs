@@ -1,0 +1,77 @@
+//! Runs the same faults against a pair with onemac and a pair with keepalived, both with default timing, and prints the outages.
+//!
+//! Run it with `test-env/bench/pair`.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use clap::Args;
+use onemac_test_env::keepalived::{Behind, Keepalived, Way};
+use onemac_test_env::pair::Scenario;
+use onemac_test_env::{Lab, Plan};
+use onemac_testkit::{progress, say};
+
+/// Interval of each client's queries, and so the precision of an outage.
+const EVERY: Duration = Duration::from_millis(50);
+/// Time for which the pair runs before the fault.
+const WARM_UP: Duration = Duration::from_secs(6);
+
+/// Compares the outages of onemac and keepalived in fault scenarios with two hosts.
+#[derive(Args)]
+pub struct Options {
+    /// How long clients are observed after each fault.
+    #[arg(long, value_name = "N", default_value_t = 8)]
+    seconds: u64,
+}
+
+pub fn run(options: Options) -> Result<()> {
+    let observed = Duration::from_secs(options.seconds);
+    let shown = progress::show();
+    let mut rows = Vec::new();
+    for (scenario, description) in Scenario::ALL {
+        let [onemac, keepalived] = std::thread::scope(|scope| {
+            let runs =
+                [false, true].map(|keepalived| scope.spawn(move || outage(scenario, keepalived, observed)));
+            runs.map(|run| run.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        });
+        rows.push(format!("| {description} | {} | {} |", onemac?, keepalived?));
+    }
+    drop(shown);
+    say!("| Fault | onemac | keepalived |\n|---|---|---|\n{}", rows.join("\n"));
+    Ok(())
+}
+
+/// Returns the longest time for which any client got no reply, counted from the moment when it could have been served.
+fn outage(scenario: Scenario, use_keepalived: bool, observed: Duration) -> Result<String> {
+    let lab = Lab::build(&Plan::hosts(2))?;
+    scenario.prepare(&lab)?;
+    lab.start_nameservers()?;
+    let _keepalived = match use_keepalived {
+        true => {
+            let keepalived =
+                Keepalived { adverts: Duration::from_secs(1), way: Way::Direct, behind: Behind::Nothing };
+            keepalived.start(lab.hosts(), &[], [("udp", 53), ("tcp", 53)])?
+        }
+        false => lab.start_agents().and_then(|()| lab.wait_settled()).map(|_| Vec::new())?,
+    };
+    sleep(WARM_UP);
+    let watch = || scenario.clients(&lab).watch(EVERY);
+    let early = (scenario != Scenario::NeighbourUnplugged).then(watch).transpose()?;
+    sleep(Duration::from_secs(1));
+    scenario.inject(&lab)?;
+    let from = Instant::now();
+    let watch = early.map_or_else(watch, Ok)?;
+    sleep(observed);
+    let to = Instant::now();
+    let log = watch.stop()?;
+    let (silence, _) = log.longest_silence(from, to).context("no client has sent a query")?;
+    let outage = match log.answered_since(to - Duration::from_millis(500)) {
+        true => format!("{:.1} s", silence.as_secs_f64()),
+        false => format!("not recovered after {} s", observed.as_secs()),
+    };
+    Ok(match log.duplicates().len() {
+        0 => outage,
+        duplicates => format!("{outage}, {duplicates} duplicate replies"),
+    })
+}
