@@ -72,17 +72,8 @@ where
     // The task ends with this function, since a dropped `JoinSet` ends its tasks.
     let mut tasks = JoinSet::new();
     tasks.spawn(connection);
-    let answer = match clock.step("no response", sender.send_request(request)).await? {
-        Ok(answer) => answer,
-        // The connection failed before the request was sent, and only its task knows why.
-        Err(error) if error.is_canceled() || error.is_closed() => {
-            return Err(match clock.step("no response", tasks.join_next()).await? {
-                Some(Ok(Err(cause))) => text(&cause),
-                _ => "connection closed before the request was sent".to_owned(),
-            });
-        }
-        Err(error) => return Err(text(&error)),
-    };
+    let answer =
+        clock.step("no response", sender.send_request(request)).await?.map_err(|error| text(&error))?;
     judge_head(answer.status(), answer.headers(), wanted)?;
     let judged = async {
         match wanted.digest {
@@ -189,6 +180,11 @@ async fn judge_whole(
 }
 
 fn text(error: &hyper::Error) -> String {
+    // If the connection fails before the request is written, hyper cancels the request and wraps the real error.
+    if error.is_canceled() {
+        let cause = error.source().and_then(|cause| cause.downcast_ref());
+        return cause.map_or_else(|| "connection closed before the request was sent".to_owned(), text);
+    }
     if error.is_incomplete_message() {
         return "connection closed before the response was complete".to_owned();
     }

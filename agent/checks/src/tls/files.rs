@@ -37,11 +37,11 @@ pub(super) fn private_key(file: &Path) -> Result<PKey<Private>, String> {
     })
 }
 
-/// Reads the system's CA certificates. The paths compiled into OpenSSL are not used, because they are wrong when a statically
+/// Reads the system's CA certificates as DER. The paths compiled into OpenSSL are not used, because they are wrong when a statically
 /// linked binary runs on another distribution.
-pub(super) fn system_roots() -> Result<Vec<X509>, String> {
+pub(super) fn system_roots() -> Result<Vec<Vec<u8>>, String> {
     let found = rustls_native_certs::load_native_certs();
-    let roots: Vec<X509> = found.certs.iter().filter_map(|der| X509::from_der(der).ok()).collect();
+    let roots: Vec<Vec<u8>> = found.certs.iter().map(|der| der.to_vec()).collect();
     if roots.is_empty() {
         let why = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
         return Err(format!("this system has no CA certificates{why}; install ca-certificates or set `ca`"));

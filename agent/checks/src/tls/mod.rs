@@ -1,7 +1,7 @@
 //! TLS for the `tls` and `https` checks.
 //!
 //! The checks use OpenSSL because they must connect to whatever the server's real clients connect to. That includes P-521 keys,
-//! CBC and DHE ciphers, X.509 version 1 certificates and names in the CN field, several of which rustls omits by design.
+//! CBC ciphers, X.509 version 1 certificates and names in the CN field, several of which rustls omits by design.
 
 mod errors;
 mod files;

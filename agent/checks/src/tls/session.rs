@@ -15,13 +15,20 @@ use openssl::x509::verify::{X509CheckFlags, X509VerifyFlags};
 use super::errors::{library, reason};
 use super::files;
 
-/// How long a context is reused. Parsing the system's CA certificates is slow, and they only change with system updates.
-const CONTEXT_LIFETIME: Duration = Duration::from_secs(3600);
+/// How often the system's CA certificates are read again. They only change with system updates.
+const REFRESH: Duration = Duration::from_secs(3600);
 
 /// `SSL_OP_LEGACY_SERVER_CONNECT`, which the bindings do not name: accept servers without secure renegotiation (RFC 5746).
 const LEGACY_SERVER_CONNECT: SslOptions = SslOptions::from_bits_retain(0x4);
 
-type Cache = Mutex<Option<(Instant, SslContext)>>;
+type Cache = Mutex<Option<Cached>>;
+
+/// A context, and the DER certificates that it trusts.
+struct Cached {
+    context: SslContext,
+    roots: Vec<Vec<u8>>,
+    read_at: Instant,
+}
 
 /// Creates the state of one connection to the server `name`, which is a domain name or an IP address.
 pub(super) fn new(options: &TlsOptions, name: &str, base: &Path, alpn: Option<&[u8]>) -> Result<Ssl, String> {
@@ -39,15 +46,19 @@ pub(super) fn new(options: &TlsOptions, name: &str, base: &Path, alpn: Option<&[
     Ok(ssl)
 }
 
-fn cached(cache: &Cache, roots: fn() -> Result<Vec<X509>, String>) -> Result<SslContext, String> {
+fn cached(cache: &Cache, read: fn() -> Result<Vec<Vec<u8>>, String>) -> Result<SslContext, String> {
     let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some((created, context)) = &*cache
-        && created.elapsed() < CONTEXT_LIFETIME
-    {
-        return Ok(context.clone());
+    if let Some(cached) = cache.as_ref().filter(|cached| cached.read_at.elapsed() < REFRESH) {
+        return Ok(cached.context.clone());
     }
-    let context = context(roots()?).map_err(|error| library(&error))?;
-    *cache = Some((Instant::now(), context.clone()));
+    let roots = read()?;
+    // Parsing them all delays every running check, so do it only when they have changed.
+    let context = match cache.take().filter(|cached| cached.roots == roots) {
+        Some(cached) => cached.context,
+        None => context(roots.iter().filter_map(|der| X509::from_der(der).ok()).collect())
+            .map_err(|error| library(&error))?,
+    };
+    *cache = Some(Cached { context: context.clone(), roots, read_at: Instant::now() });
     Ok(context)
 }
 
