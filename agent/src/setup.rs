@@ -143,10 +143,12 @@ pub fn wanted(definition: &Definition, host: &Host, secrets: &Secrets) -> Wanted
         device: host.interface.clone(),
         // Read later, when the device is looked up.
         device_mac: MacAddr([0; 6]),
+        indexes: Default::default(),
         shared: names().shared.clone(),
         second_mask: true,
         cluster_mac: definition.mac.octets().into(),
         vips: definition.vips.clone(),
+        prefixes: Default::default(),
         router: definition.router,
         slices: definition.slices,
         seed: secrets.hash_seed(),

@@ -149,6 +149,10 @@ impl Statement {
                 code.push(immediate(Bytes(mark.to_ne_bytes().to_vec())));
                 code.push(set_meta(libc::NFT_META_MARK));
             }
+            Self::SetPriority(class) => {
+                code.push(immediate(Bytes(class.to_ne_bytes().to_vec())));
+                code.push(set_meta(libc::NFT_META_PRIORITY));
+            }
             Self::SetMarkFrom(expr) => {
                 expr.lower(known, code);
                 code.push(set_meta(libc::NFT_META_MARK));
@@ -210,13 +214,8 @@ impl Statement {
             }
             Self::Masquerade => code.push(Bytecode { name: c"masq", attributes: Vec::new() }),
             Self::NoTrack => code.push(Bytecode { name: c"notrack", attributes: Vec::new() }),
-            Self::ForwardBack => {
-                code.push(meta(libc::NFT_META_IIF));
-                code.push(Bytecode {
-                    name: c"fwd",
-                    attributes: vec![(sys::NFTNL_EXPR_FWD_SREG_DEV, U32(REG))],
-                });
-            }
+            Self::ForwardBack => code.extend([meta(libc::NFT_META_IIF), forward()]),
+            Self::ForwardTo(index) => code.extend([constant(*index), forward()]),
             Self::CopyBack => {
                 code.push(meta(libc::NFT_META_IIF));
                 code.push(Bytecode {
@@ -338,6 +337,8 @@ impl Expr {
             }
             Self::InputDevice => code.push(meta(libc::NFT_META_IIF)),
             Self::InputName => code.push(meta(libc::NFT_META_IIFNAME)),
+            Self::OutputName => code.push(meta(libc::NFT_META_OIFNAME)),
+            Self::Priority => code.push(meta(libc::NFT_META_PRIORITY)),
             Self::RoutedBack => code.push(routed_back()),
             Self::L4Proto => code.push(meta(libc::NFT_META_L4PROTO)),
             Self::PacketType => code.push(meta(libc::NFT_META_PKTTYPE)),
@@ -366,6 +367,7 @@ impl Expr {
 pub(crate) const NFT_META_TIME_NS: i32 = 30;
 /// linux/netfilter/nf_tables.h, like the constants that follow.
 const NFT_HASH_JENKINS: u32 = 0;
+const NFT_NG_RANDOM: u32 = 1;
 const NFT_LIMIT_PKTS: u32 = 0;
 const NFT_BITWISE_BOOL: u32 = 0;
 const NFT_FIB_RESULT_OIF: u32 = 1;

@@ -23,6 +23,6 @@ pub use model::{MacAddr, Protocol, TABLE};
 pub use running::{Counted, Forwarded, KeptClient, Probed, ReadBack, Renewal};
 pub use wanted::{
     Affinity, CHECKS_GROUP, ELSEWHERE_MAX, FORWARD_SLOTS, Forward, Forwarding, Gateway, HERE, INSIDE_MAX,
-    KeptConnection, Lease, Persistence, Probes, RELAYED_FOR, RealServer, Sent, ServerPlace, Service,
+    Indexes, KeptConnection, Lease, Persistence, Probes, RELAYED_FOR, RealServer, Sent, ServerPlace, Service,
     SliceState, Token, Wanted, directing_mac, gateway_mac, joined_group, ruleset, shared_device_mac,
 };

@@ -196,6 +196,25 @@ pub fn of(what: &Wanted, takes_v6: bool) -> Vec<Sysctl> {
     let vips = &what.vips;
     let mut table =
         wanted(&what.device, &what.shared, has(vips, true), has(vips, false) && takes_v6, tracked);
+    if what.router {
+        let forwarding = path(V6, &what.shared, "forwarding");
+        let reason = "neighbour advertisements carry the Router flag only if the interface forwards";
+        for setting in table.iter_mut().filter(|setting| setting.path == forwarding) {
+            *setting = single(&what.shared, "forwarding", 1, reason);
+        }
+    }
+    if has(vips, true) {
+        let reason = "replies of other hosts to local clients come from a VIP, which is a local address";
+        table.extend(
+            [what.shared.as_str(), "lo"].map(|device| combined(V4, device, "accept_local", 1, &[1], reason)),
+        );
+    }
+    if what.cluster_mac.is_group() {
+        const NAME: &str = "drop_unicast_in_l2_multicast";
+        let reason = "while the nftables rules are flushed, the host must not accept packets sent to a multicast cluster MAC";
+        table.extend(has(vips, true).then(|| combined(V4, &what.device, NAME, 1, &[1], reason)));
+        table.extend((has(vips, false) && takes_v6).then(|| single(&what.device, NAME, 1, reason)));
+    }
     if let Some(Gateway { device, shared, addresses, .. }) = &what.gateway {
         let more = wanted(device, shared, has(addresses, true), has(addresses, false), false);
         // One of the settings is for all devices.
@@ -204,6 +223,19 @@ pub fn of(what: &Wanted, takes_v6: bool) -> Vec<Sysctl> {
         );
     }
     table
+}
+
+/// The setting for each interface of a host whose only global IPv6 addresses are VIPs.
+pub fn no_vip_as_source(device: &str) -> Sysctl {
+    let reason =
+        "the host's own connections must not come from a VIP, because other hosts would get the replies";
+    Sysctl { optional: true, ..single(device, "use_oif_addrs_only", 1, reason) }
+}
+
+/// The setting for another NIC in the subnet of an IPv4 VIP.
+pub fn no_arp_for_vips(device: &str) -> Sysctl {
+    let reason = "while the nftables rules are flushed, a second NIC must not answer ARP requests for a VIP";
+    Sysctl { optional: true, ..combined(V4, device, "arp_ignore", 1, &[1, 2, 8], reason) }
 }
 
 /// The settings for hosts that translate destinations for real servers; `devices` lead to clients and servers.

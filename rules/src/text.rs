@@ -166,6 +166,7 @@ impl KeyType {
             Self::Device => "type iface_index".into(),
             Self::Mac => "type ether_addr".into(),
             Self::Mark => "type mark".into(),
+            Self::Priority => "type classid".into(),
             Self::IcmpType => "type icmp_type".into(),
             Self::Icmpv6Type => "type icmpv6_type".into(),
             Self::Slice { of } => format!("typeof numgen inc mod {of}"),
@@ -199,7 +200,7 @@ impl Place {
             Self::Egress(device) => format!("egress device \"{device}\""),
             Self::Prerouting | Self::Translation => "prerouting".into(),
             Self::Postrouting | Self::Masquerading => "postrouting".into(),
-            Self::Output | Self::Rerouting | Self::ArpOutput => "output".into(),
+            Self::Output | Self::ArpOutput => "output".into(),
             Self::Input | Self::ArpInput => "input".into(),
         }
     }
@@ -263,6 +264,7 @@ impl Statement {
             }
             Self::SetSentToHost => "meta pkttype set host".into(),
             Self::SetMark(mark) => format!("meta mark set {mark:#x}"),
+            Self::SetPriority(class) => format!("meta priority set {class:#x}"),
             Self::SetMarkFrom(expr) => format!("meta mark set {}", expr.to_nft()),
             Self::SetMarkBy(key, map) => format!("meta mark set {} map @{map}", key.to_nft()),
             Self::TcpClosing => "tcp flags fin,rst".into(),
@@ -280,6 +282,7 @@ impl Statement {
             Self::Masquerade => "masquerade".into(),
             Self::NoTrack => "notrack".into(),
             Self::ForwardBack => "fwd to iif".into(),
+            Self::ForwardTo(index) => format!("fwd to numgen random mod 1 offset {index}"),
             Self::CopyBack => "dup to iif".into(),
             Self::Limit(rate) => format!("limit rate {rate}/second burst {rate} packets"),
             Self::Counter => "counter".into(),
@@ -323,6 +326,8 @@ impl Expr {
             }
             Self::InputDevice => "iif".into(),
             Self::InputName => "iifname".into(),
+            Self::OutputName => "oifname".into(),
+            Self::Priority => "meta priority".into(),
             Self::RoutedBack => "fib saddr . iif oif".into(),
             Self::L4Proto => "meta l4proto".into(),
             Self::PacketType => "meta pkttype".into(),

@@ -62,6 +62,34 @@ impl Snapshot {
         Ok(Self { items })
     }
 
+    /// Takes the state of a namespace in a form that can be compared with that of another lab. Objects of onemac are included.
+    /// Counters, interface indexes and random names and addresses are left out.
+    ///
+    /// # Errors
+    /// When one of the tools fails.
+    pub fn take_comparable(netns: &Netns) -> Result<Self> {
+        let mut items = Self::take(netns)?.items;
+        items.retain(|key, _| !key.starts_with("table ") && !key.contains("/veth") && !key.ends_with("_key"));
+        let mut tables: Vec<String> = Vec::new();
+        for table in netns.run("nft", &["list", "tables"])?.lines() {
+            tables.push(netns.run("nft", &["--stateless", &format!("list {table}")])?);
+        }
+        tables.sort();
+        items.insert("nftables".into(), tables.concat());
+        items.insert("links".into(), netns.run("ip", &["-o", "link", "show"])?);
+        items.insert("qdiscs".into(), netns.run("tc", &["qdisc", "show"])?);
+        items.insert("static neighbours".into(), netns.ip("neigh show nud permanent")?);
+        for (key, text) in &mut items {
+            let mut lines: Vec<String> = text.lines().map(without_random_words).collect();
+            // The order of rules matters; that of the rest follows from the random parts.
+            if key != "nftables" && !key.starts_with("rules") {
+                lines.sort();
+            }
+            *text = lines.join("\n");
+        }
+        Ok(Self { items })
+    }
+
     /// The differences to a later snapshot, one a line; empty when there is none.
     #[must_use]
     pub fn differences(&self, later: &Self) -> String {
@@ -110,6 +138,22 @@ fn own_lines(text: &str) -> String {
         .collect();
     lines.sort();
     lines.join("\n")
+}
+
+/// Removes an interface index at the beginning, names of veth peers and namespaces, link-local and MAC addresses, and hashes.
+fn without_random_words(line: &str) -> String {
+    let is_random = |word: &str| {
+        let has_hash = word.split(|c: char| !c.is_ascii_hexdigit()).any(|digits| digits.len() >= 16);
+        let is_mac = word.len() == 17 && word.matches(':').count() == 5;
+        has_hash || is_mac || word.starts_with("veth") || word.starts_with("fe80::") && word != "fe80::/64"
+    };
+    let line = line.split(" link-netns").next().unwrap_or(line);
+    let mut words: Vec<&str> = line.split_whitespace().collect();
+    if words.first().is_some_and(|word| word.ends_with(':')) && !line.contains(" from ") {
+        words.remove(0);
+    }
+    let words = words.into_iter().filter(|word| !is_random(word));
+    words.map(|word| word.split("@if").next().unwrap_or(word)).collect::<Vec<_>>().join(" ")
 }
 
 fn read_tree(dir: &Path, items: &mut BTreeMap<String, String>) {

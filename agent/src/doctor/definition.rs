@@ -65,7 +65,6 @@ impl Site<'_> {
                 format!("correct `interface` of {} in the definition, or the device", self.host.name),
             ),
         }
-        self.check_bridges(report);
         for warning in super::servers(self.definition, self.host, self.agent.map(|agent| agent.program.pid)) {
             report.note(warning.what, "clients of the shared addresses notice it", warning.advice);
         }
@@ -303,7 +302,7 @@ impl Site<'_> {
         let outside = Outside {
             service: service.index,
             name: service.name.clone(),
-            shared: Vec::new(),
+            shared: vips.clone(),
             hosts: hosts.clone(),
         };
         if let Err(error) = inside::check_routes(&outside, &warnings).await {
@@ -322,26 +321,6 @@ impl Site<'_> {
         }
         machine::judge_trial(report, trial::run(wanted, hosts));
     }
-
-    /// Reports settings by which a bridge passes its frames to the IP rules, which drop packets for a shared address from other
-    /// devices.
-    fn check_bridges(&self, report: &mut Report) {
-        let on = |family: &str| {
-            sysctl::read(&format!("net/bridge/bridge-nf-call-{family}tables")).unwrap_or(0) != 0
-        };
-        if (on("ip") || on("ip6")) && has_bridges() {
-            report.note(
-                "bridges show their frames to the firewall (net.bridge.bridge-nf-call-iptables is 1)",
-                "virtual machines here cannot use the shared addresses over a bridge that is not the service device",
-                "where that matters: sysctl -w net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0",
-            );
-        }
-    }
-}
-
-fn has_bridges() -> bool {
-    let devices = std::fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
-    devices.into_iter().any(|device| device.path().join("bridge").exists())
 }
 
 fn is_forbidden(path: &Path) -> bool {

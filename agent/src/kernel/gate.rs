@@ -1,8 +1,7 @@
-//! The gate: whether the devices that the agent has made are up, decided by the thread that knows whether the rules stand.
+//! Takes the macvlan interfaces down while the nftables rules cannot be installed.
 //!
-//! A host without its rules is open to every client, and nothing masks the cluster MAC. So the thread that owns the rules takes
-//! the devices down itself, at once, and brings them up again: one message to the kernel for each, which names the device by its
-//! index and waits for no other thread.
+//! The thread that owns the rules does this itself, with one message to the kernel for each interface, and waits for no other
+//! thread. On a kernel without the second fence (`fence`), it also does so after every flush of the ruleset.
 
 use std::fs::File;
 use std::io;
@@ -17,23 +16,42 @@ use parking_lot::Mutex;
 use rtnetlink::LinkUnspec;
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 
+use super::routes;
+
 /// Indices of the devices, and whether the agent took them down. Clones are the same gate.
 #[derive(Clone, Debug, Default)]
-pub struct Gate(Arc<Mutex<(Vec<u32>, bool)>>);
+pub struct Gate(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    devices: Vec<u32>,
+    is_shut: bool,
+    is_fenced: bool,
+}
 
 impl Gate {
     /// Replaces the list of devices.
     pub fn stand_on(&self, devices: Vec<u32>) {
-        self.0.lock().0 = devices;
+        self.0.lock().devices = devices;
     }
 
     /// Whether the agent itself took the devices down.
     pub fn is_shut(&self) -> bool {
-        self.0.lock().1
+        self.0.lock().is_shut
+    }
+
+    /// Notes whether the interfaces have the tc filters of the second fence.
+    pub fn set_fenced(&self, is_fenced: bool) {
+        self.0.lock().is_fenced = is_fenced;
+    }
+
+    /// Whether the interfaces may stay up while the rules are missing for a moment.
+    pub fn is_fenced(&self) -> bool {
+        self.0.lock().is_fenced
     }
 
     fn devices(&self) -> Vec<u32> {
-        self.0.lock().0.clone()
+        self.0.lock().devices.clone()
     }
 
     /// Takes the devices down and removes these IPv4 addresses from them, because the kernel answers on every other
@@ -44,6 +62,9 @@ impl Gate {
             IpAddr::V6(_) => None,
         });
         let mut closed = self.shut();
+        for vip in vips {
+            closed = closed.and(unless_gone(ask(RouteNetlinkMessage::DelRoute(routes::deletion(*vip)))));
+        }
         for vip in v4 {
             for index in self.devices() {
                 closed = closed.and(unless_gone(remove_address(index, vip)));
@@ -54,7 +75,7 @@ impl Gate {
 
     /// Takes the devices down for a moment.
     pub fn shut(&self) -> io::Result<()> {
-        self.0.lock().1 = true;
+        self.0.lock().is_shut = true;
         let mut shut = Ok(());
         for index in self.devices() {
             shut = shut.and(unless_gone(set(index, false)));
@@ -64,7 +85,7 @@ impl Gate {
 
     pub fn open(&self) -> io::Result<()> {
         self.devices().into_iter().try_for_each(|index| set(index, true))?;
-        self.0.lock().1 = false;
+        self.0.lock().is_shut = false;
         Ok(())
     }
 }
@@ -77,7 +98,11 @@ fn set(index: u32, up: bool) -> io::Result<()> {
 
 fn unless_gone(done: io::Result<()>) -> io::Result<()> {
     match done {
-        Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::EADDRNOTAVAIL)) => Ok(()),
+        Err(error)
+            if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::EADDRNOTAVAIL | libc::ESRCH)) =>
+        {
+            Ok(())
+        }
         other => other,
     }
 }

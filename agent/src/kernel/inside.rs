@@ -22,20 +22,16 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use tokio::sync::watch;
 
 use onemac_core::sight::PerVersion;
-use onemac_definition::is_agents_device;
 use onemac_rules::INSIDE_MAX;
 
 use super::link::{self, Device};
 use super::netfilter::Netfilter;
-use super::reverse_path::ReversePath;
+use super::reverse_path::{self, ReturnRoute, ReversePath};
 use super::rtnl::{self, attribute};
 use super::way_back::{WayBack, Ways, either};
 use crate::failure::Result;
 use crate::instance::names;
 use crate::warnings::Warnings;
-
-/// Key of the warning about a host without an own IPv6 address.
-const OWN_V6: &str = "own IPv6 address";
 
 /// Wait for further notifications after the first one.
 const GATHER: Duration = Duration::from_millis(20);
@@ -74,8 +70,8 @@ struct Facts {
     default: PerVersion<BTreeSet<u32>>,
     /// Devices with a link-local address of IPv6.
     link_local: BTreeSet<u32>,
-    /// Devices with another IPv6 address.
-    global_v6: BTreeSet<u32>,
+    /// The IPv4 addresses, each with its interface.
+    own_v4: Vec<(u32, IpAddr)>,
     /// Gateways, each with the device that leads to it.
     gateways: BTreeSet<(u32, IpAddr)>,
     /// Devices on which other instances serve: they lead to several hosts.
@@ -83,20 +79,18 @@ struct Facts {
 }
 
 impl Facts {
-    /// Returns the device of IPv4's default route, if it is not the service device.
-    fn other_way_out(&self, outside: &Outside) -> Option<&str> {
-        let mut devices = self.devices.iter().filter(|device| self.default.v4.contains(&device.index));
-        let other = devices.next()?;
-        (!self.default.v4.contains(&outside.service)).then_some(&other.name)
-    }
-
-    /// Whether this host has only shared addresses from which to ask machines elsewhere by IPv6.
-    fn lacks_own_v6(&self, outside: &Outside) -> bool {
-        let is_own = |device: &&Device| !is_agents_device(&device.name);
-        let mut own = self.devices.iter().filter(is_own);
-        outside.shared.iter().any(IpAddr::is_ipv6)
-            && !self.default.v6.is_empty()
-            && !own.any(|device| self.global_v6.contains(&device.index))
+    /// Asks the kernel through which interface it would reply to a distant IPv4 client.
+    async fn return_route(&self, handle: &Handle, outside: &Outside) -> Option<ReturnRoute> {
+        let own =
+            self.own_v4.iter().filter(|(index, _)| *index == outside.service).map(|(_, address)| address);
+        // Before the agent has started, the kernel refuses a VIP as source.
+        let sources = outside.shared.iter().filter(|vip| vip.is_ipv4()).chain(own);
+        let interfaces = reverse_path::interfaces_to_clients(handle, sources.copied().collect()).await;
+        let other = self.devices.iter().find(|device| interfaces.contains(&device.index))?;
+        let has_routed_clients =
+            self.gateways.iter().any(|(index, hop)| *index == outside.service && hop.is_ipv4());
+        (!interfaces.contains(&outside.service))
+            .then(|| ReturnRoute { interface: other.name.clone(), has_routed_clients })
     }
 
     /// Returns the gateways on the service wire, at most [`NEXT_HOPS_MAX`].
@@ -129,11 +123,9 @@ pub async fn devices(outside: &Outside) -> Result<BTreeSet<u32>> {
 
 /// Warns once of routes that lose clients' requests.
 pub async fn check_routes(outside: &Outside, warnings: &Warnings) -> Result<()> {
-    ReversePath::default().judge(
-        &outside.name,
-        read_facts(&rtnl::connect()?).await?.other_way_out(outside),
-        warnings,
-    );
+    let handle = rtnl::connect()?;
+    let route = read_facts(&handle).await?.return_route(&handle, outside).await;
+    ReversePath::default().judge(&outside.name, route, warnings);
     Ok(())
 }
 
@@ -151,8 +143,8 @@ pub fn follow(
     (reverse_path, way_back): (ReversePath, WayBack),
     warnings: Warnings,
 ) -> Result<()> {
-    use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv6Ifaddr, Ipv6Route, Link};
-    let groups = [Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route];
+    use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv4Rule, Ipv6Ifaddr, Ipv6Route, Link};
+    let groups = [Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route, Ipv4Rule];
     let (connection, handle, mut news) =
         new_multicast_connection(&groups).map_err(cannot!("watch the devices"))?;
     tokio::spawn(connection);
@@ -170,7 +162,8 @@ pub fn follow(
             let was_read = read.is_ok();
             let found = match read {
                 Ok(facts) => {
-                    reverse_path.judge(&apart_from.name, facts.other_way_out(&apart_from), &warnings);
+                    let route = facts.return_route(&handle, &apart_from).await;
+                    reverse_path.judge(&apart_from.name, route, &warnings);
                     if let Some(ways) = facts.ways(&apart_from) {
                         way_back.lead_by(facts.next_hops(&apart_from));
                         // Routes and addresses may come a little later than the agent.
@@ -178,7 +171,6 @@ pub fn follow(
                             had = either(had, ways);
                         }
                         way_back.judge((had, ways), &apart_from.name, &apart_from.shared, &warnings);
-                        judge_own_v6(facts.lacks_own_v6(&apart_from), &apart_from.name, &warnings);
                     }
                     judge(&facts, &apart_from)
                 }
@@ -223,17 +215,6 @@ pub fn follow(
         }
     });
     Ok(())
-}
-
-/// Warns of a host that would ask from a shared address: the answers go to the owner of the slice.
-fn judge_own_v6(lacks: bool, device: &str, warnings: &Warnings) {
-    let what = "this host has no IPv6 address of its own: what it asks the world leaves from a shared address, and other hosts get \
-                the answers";
-    warnings.set(
-        OWN_V6,
-        lacks.then_some(what),
-        format!("give it one: ip address add ADDRESS/64 dev {device}"),
-    );
 }
 
 /// Waits, and empties the queue of notifications meanwhile, which would fill the memory; returns whether there were any.
@@ -286,9 +267,12 @@ async fn read_facts(handle: &Handle) -> Result<Facts> {
     let addresses: Vec<AddressMessage> =
         handle.address().get().execute().try_collect().await.map_err(cannot!("list the addresses"))?;
     facts.on_link.extend(addresses.iter().filter_map(subnet));
-    let is_global = |net: &IpNet| matches!(net, IpNet::V6(v6) if !v6.addr().is_unicast_link_local() && !v6.addr().is_loopback());
-    facts.global_v6 =
-        facts.on_link.iter().filter(|(_, net)| is_global(net)).map(|(index, _)| *index).collect();
+    let own_v4 = |message: &AddressMessage| {
+        let address =
+            attribute!(message.attributes, AddressAttribute::Local).filter(|address| address.is_ipv4())?;
+        Some((message.header.index, *address))
+    };
+    facts.own_v4 = addresses.iter().filter_map(own_v4).collect();
     let v4 = RouteMessageBuilder::<Ipv4Addr>::new().build();
     let v6 = RouteMessageBuilder::<Ipv6Addr>::new().build();
     for family in [v4, v6] {

@@ -17,12 +17,13 @@ use netlink_packet_route::neighbour::NeighbourFlags;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::errno::Errno;
 use onemac_rules::MacAddr;
-use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use rtnetlink::{Handle, LinkMacVlan, LinkUnspec, MulticastGroup, new_multicast_connection};
 
 use parking_lot::Mutex;
 use tokio::runtime;
 
+use super::host_addresses::HostAddress;
 use super::rtnl::{self, attribute, errno, host_prefix, netlink_failure};
 use crate::failure::{Failure, Result};
 use crate::instance::{names, whose};
@@ -389,14 +390,48 @@ impl Links {
         }
     }
 
-    /// Returns the addresses of a device from which it speaks: neither shared, nor of the link alone, nor given up.
-    pub async fn own_addresses(&self, index: u32, shared: &[IpAddr]) -> Result<Vec<IpAddr>> {
-        let given_up = AddressHeaderFlags::Deprecated | AddressHeaderFlags::Tentative;
-        let speaks = |m: &&AddressMessage| {
-            m.header.scope == AddressScope::Universe && !m.header.flags.intersects(given_up)
+    /// Lists the global addresses of this host that have passed duplicate address detection, except those on these interfaces.
+    pub(super) async fn host_addresses(&self, except: &[u32]) -> Result<Vec<HostAddress>> {
+        let parse = |message: &AddressMessage| {
+            let header = &message.header;
+            let is_usable = header.scope == AddressScope::Universe
+                && !header.flags.contains(AddressHeaderFlags::Tentative)
+                && !except.contains(&header.index);
+            let address = ipnet::IpNet::new(address_of(message)?, header.prefix_len).ok()?;
+            let is_deprecated = header.flags.contains(AddressHeaderFlags::Deprecated);
+            is_usable.then_some(HostAddress { interface: header.index, address, is_deprecated })
         };
-        let held = self.addresses(Some(index)).await?;
-        Ok(held.iter().filter(speaks).filter_map(address_of).filter(|a| !shared.contains(a)).collect())
+        Ok(self.addresses(None).await?.iter().filter_map(parse).collect())
+    }
+
+    /// Whether the interface is a bridge, or a VLAN on one.
+    pub(super) async fn is_bridged(&self, index: u32) -> Result<bool> {
+        let device = match self.by_index(index).await? {
+            Some(Device { kind: Some(InfoKind::Vlan), lower: Some(lower), .. }) => {
+                self.by_index(lower).await?
+            }
+            device => device,
+        };
+        Ok(device.is_some_and(|device| device.kind == Some(InfoKind::Bridge)))
+    }
+
+    /// Sends a request with exactly these flags, which the builders of `rtnetlink` do not allow, and waits for the outcome.
+    pub(super) async fn request(
+        &self,
+        request: RouteNetlinkMessage,
+        flags: u16,
+    ) -> std::result::Result<(), Errno> {
+        let mut message = NetlinkMessage::from(request);
+        message.header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
+        let mut replies = self.handle().request(message).map_err(|_| Errno::ENOTCONN)?;
+        while let Some(reply) = replies.next().await {
+            if let NetlinkPayload::Error(error) = reply.payload
+                && error.code.is_some()
+            {
+                return Err(Errno::from_raw(-error.raw_code()));
+            }
+        }
+        Ok(())
     }
 
     /// Lists every address of this host with its device.

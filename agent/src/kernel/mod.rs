@@ -11,26 +11,31 @@ mod cut;
 pub mod device_modes;
 pub mod discovery;
 pub mod ethtool;
+mod fence;
 pub mod frame_watch;
 mod gate;
 mod guests;
+mod host_addresses;
 pub mod inside;
+mod legacy_routing;
 pub mod link;
 pub mod lock;
 mod membership;
 pub mod netfilter;
+mod not_routed;
 mod open_settings;
-mod own_programs;
 pub mod packet;
 pub mod packet_filter;
 mod packet_path;
 mod reverse_path;
+mod routes;
 pub mod rtnl;
 pub mod sysctl;
 pub mod trial;
 pub mod way_back;
 pub mod xdp;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -41,11 +46,12 @@ use onemac_rules::{Gateway, Wanted, shared_device_mac};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
+use self::fence::Fence;
 use self::gate::Gate;
+pub use self::legacy_routing::{HERE_TABLE, TABLE as PROGRAMS_TABLE};
 use self::link::{Device, Links, ServiceDevice};
 pub use self::netfilter::Leftover;
 use self::netfilter::{Committed, Netfilter, Shared};
-pub use self::own_programs::{HERE_TABLE, TABLE as PROGRAMS_TABLE};
 use self::packet_path::PacketPath;
 pub use self::packet_path::{IPV6_MTU, PathState};
 use self::reverse_path::ReversePath;
@@ -148,6 +154,11 @@ impl Kernel {
             }
         };
         drop(common);
+        wanted.indexes = packet_path::indexes(&links, &service, &shared).await?;
+        // Releases up to 0.2.0 have no second fence.
+        let follows_old_release =
+            !new && links.ensure_fence(shared.index, mac, false).await == Ok(Fence::Missing);
+        links.hold_legacy_routes(&wanted.vips).await?;
         let gate = Gate::default();
         gate.stand_on(packet_path::indices(&shared, &gateway));
         let part = Shared { gate: gate.clone(), warnings: warnings.clone(), ..Shared::default() };
@@ -156,6 +167,7 @@ impl Kernel {
         let (netfilter, leftover, commits) = match installed {
             Ok(installed) => installed,
             Err(error) => {
+                let _ = links.remove_legacy_routing(follows_old_release).await;
                 // Rules that did not read back as wanted are removed, unless an earlier run's device needs their mask: then that
                 // device is taken down.
                 if new {
@@ -179,6 +191,9 @@ impl Kernel {
             lacks_ipv6: AtomicBool::new(false),
         };
         let made = kernel.ensure(&mut *kernel.path.lock().await).await;
+        if let Err(error) = kernel.links.remove_legacy_routing(follows_old_release).await {
+            tracing::error!("{error}");
+        }
         match made {
             Ok(_) => {
                 let _inside = kernel.links.runtime.enter();
@@ -210,8 +225,9 @@ impl Kernel {
     pub async fn change(&self, before: &[IpAddr], wanted: Wanted, sources: &Sources) -> Result<()> {
         let mut path = self.path.lock().await;
         path.named = wanted.device.clone();
-        let Wanted { device, device_mac, .. } = &path.wanted;
-        let mut wanted = Wanted { device: device.clone(), device_mac: *device_mac, ..wanted };
+        let Wanted { device, device_mac, indexes, .. } = &path.wanted;
+        let mut wanted =
+            Wanted { device: device.clone(), device_mac: *device_mac, indexes: *indexes, ..wanted };
         // If a step fails, the next check tries again with these rules.
         path.wanted = wanted.clone();
         let based = path.based.take();
@@ -226,7 +242,6 @@ impl Kernel {
         path.replaced = true;
         self.ensure_patiently(&mut path).await?;
         if !gone.is_empty() {
-            self.links.forget_ways_out(&wanted.vips).await?;
             let based = path.based.take();
             self.netfilter.rebase(wanted, Sources::new()).await?;
             path.based = based;
@@ -285,17 +300,17 @@ impl Kernel {
         if let Ok(Some(device)) = self.links.by_index(service.index).await {
             xdp::detach(&self.links, &device).await;
         }
+        // Before the interface and its rules: a local route alone would make the host accept packets for the VIP.
+        let routes = self.links.set_routes(&BTreeSet::new()).await;
         let gateway = self.links.remove(&names().gateway).await;
         let device = gateway.and(self.links.remove(&names().shared).await).map(drop);
-        // After the device: of two instances that end at the same moment, one must find itself the last.
-        let ways_out = self.links.forget_ways_out(&[]).await;
         // The rules that mask the device must stand for as long as it exists.
         let rules = match &device {
             Ok(()) => self.netfilter.remove().await,
             Err(_) => Ok(()),
         };
         let sysctls = self.sysctls.lock().restore();
-        [ways_out, device, rules, sysctls].into_iter().filter_map(std::result::Result::err).collect()
+        [routes, device, rules, sysctls].into_iter().filter_map(std::result::Result::err).collect()
     }
 }
 
@@ -328,9 +343,10 @@ pub async fn clean(run_dir: &Path, warnings: &Warnings) -> Result<Cleaned> {
             xdp::detach(&links, &device).await;
         }
     }
+    links.set_routes(&BTreeSet::new()).await?;
     links.remove(&names().gateway).await?;
     let device = links.remove(&names().shared).await?;
-    links.forget_ways_out(&[]).await?;
+    links.remove_legacy_routing(false).await?;
     let rules = netfilter::remove_left_over().await?;
     let settings = if has_others() { Vec::new() } else { sysctls.paths() };
     sysctls.restore()?;

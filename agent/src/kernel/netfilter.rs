@@ -54,6 +54,8 @@ pub struct RulesState {
     pub refused: Option<String>,
     /// Repairs after changes by other programs.
     pub repairs: u64,
+    /// Destinations of recent packets that only a router would have accepted.
+    pub not_routed: Vec<IpAddr>,
 }
 
 /// How far delivery probes have come.

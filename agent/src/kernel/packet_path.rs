@@ -13,14 +13,19 @@ use std::time::{Duration, Instant};
 
 use onemac_core::node::Sources;
 use onemac_rules::sysctl::Sysctl;
-use onemac_rules::{Gateway, MacAddr, RealServer, ServerPlace, Wanted, joined_group, shared_device_mac};
+use onemac_rules::{
+    Gateway, Indexes, MacAddr, RealServer, ServerPlace, Wanted, joined_group, shared_device_mac,
+};
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
+use super::fence::Fence;
+use super::host_addresses::{self, HostAddress};
 use super::link::{Device, Events, Links, ServiceDevice};
 use super::membership::Membership;
 use super::open_settings::OpenSettings;
-use super::{Kernel, sysctl};
+use super::routes::{self, Route};
+use super::{Kernel, not_routed, sysctl};
 use crate::director::neighbours;
 use crate::events::{Kind, News};
 use crate::failure::Result;
@@ -42,6 +47,13 @@ const IPV6: &str = "IPv6";
 
 /// Key of the warning that own programs have no way to other hosts.
 const PROGRAMS: &str = "own programs";
+
+/// Key of the warning that the kernel refuses the tc filters.
+const FENCE: &str = "fence";
+
+/// Repairs of the rules within the time of [`FIGHT`] that count as a fight. A firewall reload causes one or two, and costs
+/// only this host's clients a few milliseconds, so a burst of reloads is no reason to give slices up.
+const RULE_REPAIRS: usize = 100;
 
 /// Repairs within this time that show that another program works against the agent; that ends after the same time without a
 /// repair.
@@ -68,6 +80,10 @@ pub(super) struct PacketPath {
     fight: Fight,
     membership: Membership,
     settings: OpenSettings,
+    /// The routes that were last installed.
+    routes: Option<BTreeSet<Route>>,
+    /// Indexes of the interfaces that have this agent's version of the fence.
+    fenced: Vec<u32>,
 }
 
 /// Facts about devices on which the rules depend.
@@ -116,6 +132,8 @@ impl PacketPath {
             fight: Fight::default(),
             membership: Membership::default(),
             settings: OpenSettings::default(),
+            routes: None,
+            fenced: Vec::new(),
         }
     }
 
@@ -137,6 +155,11 @@ impl Kernel {
         let shared = self.shared_device(path, &service, &mut repairs).await?;
         let gateway = gateway_device(&self.links, &mut path.wanted).await?;
         self.gate.stand_on(indices(&shared, &gateway));
+        let made = indices(&shared, &gateway);
+        let own = self.links.host_addresses(&made).await?;
+        let macs = [shared.mac, gateway.as_ref().and_then(|(_, device)| device.mac)];
+        self.ensure_fences(path, made.into_iter().zip(macs.into_iter().flatten()).collect(), &mut repairs)
+            .await;
         let base = Base {
             service: (service.index, service.name.clone(), service.mac),
             shared: shared.index,
@@ -145,6 +168,7 @@ impl Kernel {
         if path.based.as_ref() != Some(&base) {
             self.sysctls.lock().rename(&path.wanted.device, &service.name)?;
             (path.wanted.device, path.wanted.device_mac) = (service.name.clone(), service.mac);
+            path.wanted.indexes = indexes(&self.links, &service, &shared).await?;
             // Unknown until the rules stand again.
             path.based = None;
             path.service = service.clone();
@@ -159,6 +183,7 @@ impl Kernel {
         } else if !std::mem::take(&mut path.replaced) {
             let rules = self.netfilter.check().await?;
             path.rule_repairs = rules.repairs;
+            not_routed::judge(&rules.not_routed, &own, service.index, &self.warnings);
             if let Some(why) = rules.refused {
                 return Err(failed!("the rules do not stand: {why}"));
             }
@@ -200,6 +225,7 @@ impl Kernel {
             // The settings of the shared device vanish with it, so there is nothing to restore.
             repairs.extend(sysctl::apply_unremembered(&of_shared)?);
         }
+        self.protect_other_interfaces(&own, path)?;
         if let Some(made) = all.iter().find(|made| !made.device.up) {
             // The agent itself takes the devices down when the rules are gone.
             if !self.gate.is_shut() {
@@ -215,12 +241,71 @@ impl Kernel {
             repairs.extend(self.links.set_addresses(name, device.index, addresses).await?);
         }
         path.membership.report(&path.wanted, &path.service);
-        // Without these ways, this host's own programs ask this host; clients notice nothing.
-        let failed = self.links.lead_programs(&all[0].addresses, &path.service, cluster_mac).await.err();
-        let what = failed
-            .map(|e| format!("this host's own programs reach no other host by the shared addresses: {e}"));
-        self.warnings.set(PROGRAMS, what, "the kernel needs routing rules (CONFIG_IP_MULTIPLE_TABLES)");
+        let sources = host_addresses::sources(&own, path.service.index);
+        let wanted = routes::wanted(&all[0].addresses, &path.wanted.prefixes, &sources, &path.service, index);
+        self.ensure_routes(path, wanted).await;
         Ok(repairs)
+    }
+
+    /// Attaches the second fence to these interfaces. A kernel without it can still serve, so a failure is only a warning.
+    async fn ensure_fences(
+        &self,
+        path: &mut PacketPath,
+        interfaces: Vec<(u32, MacAddr)>,
+        repairs: &mut Vec<String>,
+    ) {
+        let (before, mut refused) = (std::mem::take(&mut path.fenced), None);
+        for (index, mac) in interfaces {
+            let is_known = before.contains(&index);
+            match self.links.ensure_fence(index, mac, !is_known).await {
+                Ok(Fence::Missing) if is_known => repairs.push("a tc filter was missing".into()),
+                Ok(_) => {}
+                Err(errno) => {
+                    refused = Some(errno);
+                    continue;
+                }
+            }
+            path.fenced.push(index);
+        }
+        self.gate.set_fenced(refused.is_none());
+        let what = refused.map(|errno| {
+            format!(
+                "the kernel refuses the tc filters on {} ({}), so `nft flush ruleset` on this host can reset the connections of \
+                 other hosts",
+                names().shared,
+                errno.desc()
+            )
+        });
+        let advice =
+            "load the modules sch_ingress and cls_bpf (CONFIG_NET_SCH_INGRESS and CONFIG_NET_CLS_BPF)";
+        self.warnings.set(FENCE, what, advice);
+    }
+
+    /// Applies the settings that depend on the addresses of other interfaces. Those may change at any time, so this is no repair.
+    fn protect_other_interfaces(&self, own: &[HostAddress], path: &PacketPath) -> Result<()> {
+        let sources = host_addresses::source_settings(own, &path.wanted.vips);
+        let mut sysctls = self.sysctls.lock();
+        sysctls.release("use_oif_addrs_only", &sources)?;
+        sysctls.apply(&sources)?;
+        sysctls.apply(&host_addresses::arp_settings(own, &path.wanted.vips, path.service.index)).map(drop)
+    }
+
+    async fn ensure_routes(&self, path: &mut PacketPath, wanted: BTreeSet<Route>) {
+        if path.routes.as_ref() == Some(&wanted) && self.links.has_routes(&wanted).await {
+            return;
+        }
+        let failure = self.links.set_routes(&wanted).await.err();
+        path.routes = failure.is_none().then_some(wanted);
+        let what = failure.map(|error| {
+            format!(
+                "{error}, so programs on this host or clients in a VIP's subnet may not reach the service"
+            )
+        });
+        self.warnings.set(
+            PROGRAMS,
+            what,
+            "the agent tries again every second; see `ip route show table all proto 147`",
+        );
     }
 
     /// Whether the service device takes IPv6, if a shared address needs it. A host without IPv6 goes on with IPv4, and other
@@ -464,6 +549,12 @@ pub(super) async fn servers_device(links: &Links, gateway: &Gateway) -> Result<S
     }
 }
 
+/// Returns the indexes of the interfaces to which the rules send frames.
+pub(super) async fn indexes(links: &Links, service: &ServiceDevice, shared: &Device) -> Result<Indexes> {
+    let macvlan_on_bridge = links.is_bridged(service.index).await?.then_some(shared.index);
+    Ok(Indexes { device: service.index, macvlan_on_bridge })
+}
+
 /// Returns the facts about the gateway on which the rules depend.
 pub(super) fn side(gateway: &Option<(ServiceDevice, Device)>) -> Option<(MacAddr, u32)> {
     gateway.as_ref().map(|(on, device)| (on.mac, device.index))
@@ -509,6 +600,7 @@ fn settings(wanted: &Wanted, takes_v6: bool) -> (Vec<Sysctl>, Vec<Sysctl>) {
 #[derive(Debug, Default)]
 struct Fight {
     repairs: VecDeque<Instant>,
+    rule_repairs: VecDeque<Instant>,
     rules: u64,
     on: bool,
 }
@@ -518,14 +610,18 @@ impl Fight {
     fn note(&mut self, now: Instant, repaired: bool, rules: u64) {
         let (many, span) = FIGHT;
         let rules = rules.saturating_sub(std::mem::replace(&mut self.rules, rules));
-        let count = usize::from(repaired) + usize::try_from(rules).unwrap_or(many).min(many);
-        self.repairs.extend(std::iter::repeat_n(now, count));
-        while self.repairs.len() > many
-            || self.repairs.front().is_some_and(|&at| now.duration_since(at) >= span)
+        let rules = usize::try_from(rules).unwrap_or(RULE_REPAIRS).min(RULE_REPAIRS);
+        let mut is_frequent = false;
+        for (times, new, limit) in
+            [(&mut self.repairs, usize::from(repaired), many), (&mut self.rule_repairs, rules, RULE_REPAIRS)]
         {
-            self.repairs.pop_front();
+            times.extend(std::iter::repeat_n(now, new));
+            while times.len() > limit || times.front().is_some_and(|&at| now.duration_since(at) >= span) {
+                times.pop_front();
+            }
+            is_frequent |= times.len() >= limit;
         }
-        self.on = self.repairs.len() >= many || self.on && !self.repairs.is_empty();
+        self.on = is_frequent || self.on && !(self.repairs.is_empty() && self.rule_repairs.is_empty());
     }
 }
 
@@ -534,19 +630,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_repairs_again_and_again_has_an_opponent_until_it_is_quiet() {
+    fn frequent_repairs_are_a_fight_until_they_stop() {
         let (start, mut fight) = (Instant::now(), Fight::default());
         let at = |ms| start + Duration::from_millis(ms);
         (0..19).for_each(|n| fight.note(at(n * 50), true, 0));
         assert!(!fight.on);
         fight.note(at(1000), false, 0);
         assert!(!fight.on, "nothing was repaired");
-        fight.note(at(1100), false, 1);
-        assert!(fight.on, "the rules count too");
+        fight.note(at(1100), true, 1);
+        assert!(fight.on);
         fight.note(at(9000), true, 1);
         fight.note(at(18_900), false, 1);
         assert!(fight.on, "the last one is less than ten seconds ago");
         fight.note(at(19_000), false, 1);
         assert!(!fight.on);
+    }
+
+    #[test]
+    fn a_burst_of_firewall_reloads_is_no_fight_but_a_loop_is() {
+        let (now, mut fight) = (Instant::now(), Fight::default());
+        fight.note(now, false, 40);
+        assert!(!fight.on);
+        fight.note(now, false, 100);
+        assert!(fight.on);
     }
 }

@@ -1,17 +1,25 @@
-//! The kernel's reverse-path check of IPv4, `rp_filter`. Where it is strict and the default route leaves by another device than
-//! the service device, this host drops packets from clients behind a router, although the other hosts' delivery probes pass.
+//! The kernel's IPv4 reverse-path check, `rp_filter`. If it is strict and replies to distant clients leave through another
+//! interface than the service interface, this host drops their requests, although the delivery probes of its neighbours pass.
 
 use std::fs;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::TryStreamExt;
+use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage};
 use parking_lot::Mutex;
+use rtnetlink::Handle;
 
+use super::rtnl::{self, attribute};
 use super::sysctl;
 use crate::warnings::Warnings;
 
 /// Key of the warning about the reverse-path check.
 const KEY: &str = "rp_filter";
+
+/// An address that only a default route leads to. It is reserved for benchmarks (RFC 2544), and nothing is sent to it.
+const DISTANT_CLIENT: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 254);
 
 /// Drops within this time that must be clients' packets; every machine gets a stray packet now and then.
 const CLIENTS: u64 = 10;
@@ -38,38 +46,66 @@ impl Drops {
     }
 }
 
+/// A route to distant clients that does not use the service interface.
+#[derive(Clone, Debug)]
+pub(super) struct ReturnRoute {
+    pub interface: String,
+    /// Whether other routes lead to a router on the service interface, so that the real clients may all be there.
+    pub has_routed_clients: bool,
+}
+
+/// Returns the interfaces through which the kernel replies to a distant client, from the first of these sources that it accepts.
+/// This is the lookup that the check makes, so it follows policy routing.
+pub(super) async fn interfaces_to_clients(handle: &Handle, sources: Vec<IpAddr>) -> Vec<u32> {
+    for source in sources {
+        let Ok(mut query) = rtnl::route_to(DISTANT_CLIENT.into()) else { break };
+        (query.header.flags, query.header.source_prefix_length) = (RouteFlags::FibMatch, 32);
+        query.attributes.push(RouteAttribute::Source(source.into()));
+        let found: Vec<RouteMessage> =
+            handle.route().get(query).execute().try_collect().await.unwrap_or_default();
+        if let Some(route) = found.first() {
+            let hops = attribute!(route.attributes, RouteAttribute::MultiPath).into_iter().flatten();
+            let single = attribute!(route.attributes, RouteAttribute::Oif).copied();
+            return hops.map(|hop| hop.interface_index).chain(single).collect();
+        }
+    }
+    Vec::new()
+}
+
 /// Whether the check drops clients' packets. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub struct ReversePath {
     drops: Arc<Mutex<Drops>>,
-    /// Name of the service device, and that of the default route's device if it is another one.
-    routes: Arc<Mutex<(String, Option<String>)>>,
+    /// Name of the service interface, and the route to distant clients if it uses another one.
+    routes: Arc<Mutex<(String, Option<ReturnRoute>)>>,
 }
 
 impl ReversePath {
-    /// Notes the routes and checks the settings: `way_out` is the device of the default route, if it is not the service device.
-    pub(super) fn judge(&self, service: &str, way_out: Option<&str>, warnings: &Warnings) {
-        *self.routes.lock() = (service.to_owned(), way_out.map(str::to_owned));
+    /// Notes the routes and checks the settings.
+    pub(super) fn judge(&self, service: &str, route: Option<ReturnRoute>, warnings: &Warnings) {
+        *self.routes.lock() = (service.to_owned(), route);
         self.look(warnings);
     }
 
     /// Reads the settings, and warns. The kernel sends no notification of their changes.
     pub(super) fn look(&self, warnings: &Warnings) {
-        let (service, way_out) = self.routes.lock().clone();
+        let (service, route) = self.routes.lock().clone();
         let value = |device: &str| sysctl::read(&format!("net/ipv4/conf/{device}/rp_filter")).unwrap_or(0);
         // The larger value counts.
-        let way_out = way_out.filter(|_| value("all").max(value(&service)) == 1);
-        let dropped = way_out.as_ref().and_then(|_| dropped(&fs::read_to_string("/proc/net/netstat").ok()?));
+        let route = route.filter(|_| value("all").max(value(&service)) == 1);
+        let dropped = route.as_ref().and_then(|_| dropped(&fs::read_to_string("/proc/net/netstat").ok()?));
         self.drops.lock().note(Instant::now(), dropped);
-        let what = |other| {
+        let route = route.filter(|route| !route.has_routed_clients || self.drops_clients());
+        let what = route.map(|ReturnRoute { interface, .. }| {
             format!(
-                "{service} checks the reverse path strictly (rp_filter is 1) and the default route leaves by {other}: this host \
-                 drops requests of IPv4 clients that it reaches by {other} only"
+                "{service} has strict reverse path filtering (rp_filter is 1), but replies to remote clients are routed through \
+                 {interface}, so this host drops the IPv4 requests of those clients"
             )
-        };
-        let advice =
-            format!("sysctl -w net/ipv4/conf/{service}/rp_filter=2, or route the clients by {service}");
-        warnings.set(KEY, way_out.map(what), advice);
+        });
+        let advice = format!(
+            "run `sysctl -w net/ipv4/conf/{service}/rp_filter=2`, or route the replies to clients through {service}"
+        );
+        warnings.set(KEY, what, advice);
     }
 
     /// Whether this host certainly drops clients' packets. Where all clients are on its own network, it has dropped none yet.

@@ -73,6 +73,21 @@ impl Changed {
         Ok(changed)
     }
 
+    /// Restores the settings with this name, except those in `wanted`, after the reason for them has gone.
+    pub fn release(&mut self, name: &str, wanted: &[Sysctl]) -> Result<()> {
+        let goes = |former: &mut Former| {
+            former.path.rsplit('/').next() == Some(name)
+                && !wanted.iter().any(|setting| setting.path == former.path)
+        };
+        let released: Vec<Former> = self.former.extract_if(.., goes).collect();
+        for former in
+            released.iter().filter(|former| read(&former.path).is_ok_and(|value| value == former.now))
+        {
+            write(&former.path, former.was)?;
+        }
+        if released.is_empty() { Ok(()) } else { self.save() }
+    }
+
     /// Follows a rename of the device: the paths of its settings change too.
     pub fn rename(&mut self, from: &str, to: &str) -> Result<()> {
         let (from, to) = (format!("/conf/{from}/"), format!("/conf/{to}/"));

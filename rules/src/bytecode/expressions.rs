@@ -201,6 +201,24 @@ pub(super) fn routed_back() -> Bytecode {
     }
 }
 
+/// A number generator that always yields `number`.
+pub(super) fn constant(number: u32) -> Bytecode {
+    Bytecode {
+        name: c"numgen",
+        attributes: vec![
+            (sys::NFTNL_EXPR_NG_DREG, U32(REG)),
+            (sys::NFTNL_EXPR_NG_MODULUS, U32(1)),
+            (sys::NFTNL_EXPR_NG_TYPE, U32(NFT_NG_RANDOM)),
+            (sys::NFTNL_EXPR_NG_OFFSET, U32(number)),
+        ],
+    }
+}
+
+/// Sends the frame out through the interface whose index is the loaded value.
+pub(super) fn forward() -> Bytecode {
+    Bytecode { name: c"fwd", attributes: vec![(sys::NFTNL_EXPR_FWD_SREG_DEV, U32(REG))] }
+}
+
 pub(super) fn immediate(data: Attribute) -> Bytecode {
     Bytecode {
         name: c"immediate",

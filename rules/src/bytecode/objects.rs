@@ -15,6 +15,7 @@ const TYPE_INET_PROTOCOL: u32 = 12;
 const TYPE_INET_SERVICE: u32 = 13;
 const TYPE_ICMP_TYPE: u32 = 14;
 const TYPE_MARK: u32 = 19;
+const TYPE_CLASSID: u32 = 23;
 const TYPE_ICMP6_TYPE: u32 = 29;
 const TYPE_TIME: u32 = 43;
 const TYPE_IFINDEX: u32 = 20;
@@ -34,6 +35,7 @@ impl KeyType {
             Self::Device => TYPE_IFINDEX,
             Self::Mac => TYPE_ETHERADDR,
             Self::Mark => TYPE_MARK,
+            Self::Priority => TYPE_CLASSID,
             Self::IcmpType => TYPE_ICMP_TYPE,
             Self::Icmpv6Type => TYPE_ICMP6_TYPE,
             Self::Slice { .. } | Self::Raw(_) => TYPE_INTEGER,
@@ -48,7 +50,7 @@ impl KeyType {
     /// Length of a key in bytes.
     pub(crate) fn len(self) -> u32 {
         match self {
-            Self::Ipv4 | Self::Device | Self::Mark | Self::Slice { .. } => 4,
+            Self::Ipv4 | Self::Device | Self::Mark | Self::Priority | Self::Slice { .. } => 4,
             Self::Ipv6 => 16,
             Self::Mac => 6,
             Self::IcmpType | Self::Icmpv6Type | Self::Protocol => 1,
@@ -87,7 +89,6 @@ impl Place {
     pub(crate) fn kind(&self) -> &'static CStr {
         match self {
             Self::Translation | Self::Masquerading => c"nat",
-            Self::Rerouting => c"route",
             _ => c"filter",
         }
     }
@@ -102,7 +103,7 @@ impl Hook {
             Place::Input => libc::NF_INET_LOCAL_IN as u32,
             Place::Prerouting | Place::Translation => libc::NF_INET_PRE_ROUTING as u32,
             Place::Postrouting | Place::Masquerading => libc::NF_INET_POST_ROUTING as u32,
-            Place::Output | Place::Rerouting => libc::NF_INET_LOCAL_OUT as u32,
+            Place::Output => libc::NF_INET_LOCAL_OUT as u32,
             Place::ArpInput => NF_ARP_IN,
             Place::ArpOutput => NF_ARP_OUT,
         }

@@ -164,6 +164,8 @@ pub enum KeyType {
     Mac,
     /// `type mark`
     Mark,
+    /// `type classid`: values of `meta priority`.
+    Priority,
     /// `type icmp_type`
     IcmpType,
     /// `type icmpv6_type`
@@ -311,8 +313,6 @@ pub enum Place {
     Postrouting,
     /// inet: packets that this host has made.
     Output,
-    /// inet: the same, and what gets another mark here finds another route.
-    Rerouting,
     /// inet: the first packets of connections that have come in, where their destination may be changed.
     Translation,
     /// inet: the same packets just before they leave, where their source may be changed.

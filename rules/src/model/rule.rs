@@ -47,6 +47,8 @@ pub enum Statement {
     SetSentToHost,
     /// `meta mark set number`.
     SetMark(u32),
+    /// `meta priority set number`.
+    SetPriority(u32),
     /// `meta mark set expr`; goes on only if the value can be had.
     SetMarkFrom(Expr),
     /// `meta mark set expr map @map`; goes on only if the map has something for the value.
@@ -82,6 +84,11 @@ pub enum Statement {
     NoTrack,
     /// `fwd to iif`: sends the frame out as it stands, by the device that it came in by. The end of the rule.
     ForwardBack,
+    /// `fwd to index`: sends the frame out through the interface with this index. The end of the rule.
+    ///
+    /// The index is written as a number generator with one value. nft would list a plain index as the interface's name, and a
+    /// saved ruleset would then fail to load, with the host's firewall, wherever that interface does not exist yet.
+    ForwardTo(u32),
     /// `dup to iif`: sends a copy of the frame out as it stands, by the device that it came in by; goes on.
     CopyBack,
     /// `limit rate number/second burst number packets`: goes on for up to this many packets a second.
@@ -135,6 +142,10 @@ pub enum Expr {
     InputDevice,
     /// `iifname`: the name of that device.
     InputName,
+    /// `oifname`: the name of the interface through which the packet is routed.
+    OutputName,
+    /// `meta priority`: the traffic class. Unlike the mark, it means nothing to other programs' routing and NAT rules.
+    Priority,
     /// `fib saddr . iif oif`: whether the host sends to the packet's source by the device that it came in by.
     RoutedBack,
     /// `meta l4proto`: the protocol after IPv6's extension headers.

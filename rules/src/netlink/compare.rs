@@ -250,7 +250,7 @@ fn show_key(kind: KeyType, bytes: &[u8]) -> String {
         KeyType::Time => number(bytes).map(crate::text::time),
         KeyType::Device => number32().map(|n| format!("device with index {n}")),
         KeyType::Mac => bytes.first_chunk::<6>().map(|b| MacAddr(*b).to_string()),
-        KeyType::Mark => number32().map(|n| format!("{n:#x}")),
+        KeyType::Mark | KeyType::Priority => number32().map(|n| format!("{n:#x}")),
         KeyType::IcmpType | KeyType::Icmpv6Type | KeyType::Protocol => bytes.first().map(u8::to_string),
         KeyType::Ipv4Port | KeyType::Ipv6Port => {
             keys::client(bytes).map(|(address, port)| format!("{address} . {port}"))

@@ -44,6 +44,11 @@ pub enum Error {
         /// Its name.
         device: String,
     },
+    /// The lease that the last renewal left in the kernel is gone.
+    #[error(
+        "another program has removed the lease from the nftables rules, perhaps by loading a saved ruleset"
+    )]
+    LeaseRemoved,
     /// The kernel does not know the hook, expression or set type.
     #[error("cannot {what}: {errno}; {needs}")]
     Unsupported {

@@ -57,7 +57,7 @@ impl Netfilter {
             elements += more;
         }
         transactions.push(open);
-        let programs = wanted::own_programs::edits(from, to);
+        let programs = wanted::local_clients::edits(from, to);
         let chains = wanted::chain_edits(from, to);
         let (netdev, inet) = (self.home(Family::Netdev), self.home(Family::Inet));
         let last = transactions.len() - 1;

@@ -1,11 +1,11 @@
 //! Reads how far delivery probes have come, and who sends packets to the wrong MAC address, from the kernel's sets.
 
-use std::time::Duration;
+use std::{net::IpAddr, time::Duration};
 
 use crate::{
     model::{Family, MacAddr},
     netlink::{Error, Netfilter, read},
-    wanted::{MISDIRECTED, PROBED, PROBED_FOR},
+    wanted::{MISDIRECTED, PROBED, PROBED_FOR, TRANSIT, Wanted},
 };
 
 /// Time since the last delivery probe of an IP version came to each place; `None` if none came within a minute.
@@ -35,6 +35,22 @@ impl Netfilter {
         let elements = read::elements(&mut self.socket, home, MISDIRECTED)?;
         let mac = |key: &Vec<u8>| Some(MacAddr(*key.first_chunk()?));
         Ok(elements.keys().filter_map(mac).collect())
+    }
+
+    /// Reads the destinations of recent packets that were sent to the cluster MAC for forwarding while `router` is off.
+    pub fn not_routed(&mut self, wanted: &Wanted) -> Result<Vec<IpAddr>, Error> {
+        let (home, mut found) = (self.home(Family::Netdev), Vec::new());
+        for (set, is_v4) in TRANSIT.into_iter().zip([true, false]) {
+            if wanted.router || !wanted.vips.iter().any(|vip| vip.is_ipv4() == is_v4) {
+                continue;
+            }
+            let address = |key: &Vec<u8>| match is_v4 {
+                true => key.first_chunk::<4>().map(|bytes| IpAddr::from(*bytes)),
+                false => key.first_chunk::<16>().map(|bytes| IpAddr::from(*bytes)),
+            };
+            found.extend(read::elements(&mut self.socket, home, set)?.keys().filter_map(address));
+        }
+        Ok(found)
     }
 
     fn newest(&mut self, family: Family, set: &str) -> Result<Option<Duration>, Error> {

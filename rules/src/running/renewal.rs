@@ -61,6 +61,15 @@ impl Netfilter {
     /// Usually this is no transaction. The rules must be installed, with the same token.
     pub fn renew(&mut self, to: impl Into<Renewal>) -> Result<Renewed, Error> {
         let to = to.into();
+        match self.extend(to.clone()) {
+            Err(Error::LeaseRemoved) => self.extend(to),
+            result => result,
+        }
+    }
+
+    /// Like [`renew`](Self::renew), but fails with [`Error::LeaseRemoved`] instead of restoring a lease that has vanished.
+    /// The tables may then be those of a saved ruleset, in which a lease would activate slices that other hosts now own.
+    pub fn extend(&mut self, to: Renewal) -> Result<Renewed, Error> {
         if let Some(lease) = to.lease
             && (self.renew_by_packets(&to, lease)? || self.renew_by_packets(&to, lease)?)
         {
@@ -85,6 +94,13 @@ impl Netfilter {
         let sent = self.send_frames(&to.device, to.device_mac, frames)?;
         // If others commit so often that the set cannot be read, a transaction makes sure.
         let found = uninterrupted(self.lease_elements())?;
+        let mut expected = all.clone().filter(|n| stood.contains(n)).peekable();
+        if let Some(found) = &found
+            && expected.peek().is_some()
+            && expected.all(|n| !found.contains_key(&quantum.start(n)))
+        {
+            return Err(Error::LeaseRemoved);
+        }
         let stands = sent && found.is_some_and(|found| stand(quantum, lease, &found, now_unix()));
         if stands {
             self.frames.stood = all;

@@ -4,7 +4,8 @@
 use std::net::IpAddr;
 
 use super::{
-    ND_SOLICIT, Plan, VIPS4, VIPS6, accept, chain, drop, goto, hooked, rule, sets::fixed, tracking::RAW,
+    ND_SOLICIT, Plan, VIPS4, VIPS6, accept, chain, drop, goto, hairpin::LOOPBACK, hooked, rule, sets::fixed,
+    tracking::RAW,
 };
 use crate::model::*;
 
@@ -13,7 +14,7 @@ pub(crate) const INSIDE: &str = "inside";
 /// Maximum number of such devices; more stay closed.
 pub const INSIDE_MAX: usize = 1024;
 const OTHER_DEVICE: &str = "other_device";
-const LOOPBACK: &str = "lo";
+const ND_ADVERT: Value = Value::Named(136, "nd-neighbor-advert");
 
 impl Plan<'_> {
     /// The inet table, behind the chains on the devices.
@@ -37,7 +38,7 @@ impl Plan<'_> {
         sets.extend(self.marking_sets());
         sets.extend(self.nat_sets());
         sets.extend(self.untranslated_sets());
-        sets.extend(self.own_programs_sets());
+        sets.extend(self.local_client_sets());
         let mut chains = vec![
             hooked(
                 "arrival",
@@ -62,7 +63,8 @@ impl Plan<'_> {
         chains.extend(self.nat_chains());
         chains.extend(self.begun_by_servers_alone());
         chains.extend(self.untranslated());
-        chains.extend(self.own_programs());
+        chains.extend(self.local_client_chains());
+        chains.extend(self.early_pass());
         Table {
             family: Family::Inet,
             name: self.wanted.table.into(),
@@ -84,17 +86,19 @@ impl Plan<'_> {
             vec![is(Expr::InputName, Value::Name(LOOPBACK.into())), accept()],
         )];
         if !self.vips6.is_empty() {
-            rules.push(rule(
-                "Neighbour solicitations, judged on their way there. Nothing else goes on by the shared device: what \
-                 does come by it met no rules on the service device, because somebody has just renamed that.",
-                "",
-                vec![
-                    is(Expr::InputName, self.shared_device()),
-                    is(Expr::Field(Field::Icmpv6Type), ND_SOLICIT),
-                    accept(),
-                ],
-            ));
+            rules.extend([ND_SOLICIT, ND_ADVERT].map(|kind| {
+                rule(
+                    "Neighbour discovery has passed the ingress chain on its way to the macvlan interface.",
+                    "",
+                    vec![
+                        is(Expr::InputName, self.shared_device()),
+                        is(Expr::Field(Field::Icmpv6Type), kind),
+                        accept(),
+                    ],
+                )
+            }));
         }
+        rules.extend(self.on_other_bridge());
         rules.extend(self.asked_by_servers());
         let is_own = [Statement::In(Expr::InputDevice, INSIDE.into()), is(Expr::RoutedBack, Value::Exists)];
         rules.extend(self.containers_of_one_writer(&is_own));

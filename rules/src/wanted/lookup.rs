@@ -13,7 +13,8 @@ const IPPROTO_ICMP: u8 = 1;
 
 impl Plan<'_> {
     pub(super) fn ingress(&self) -> Chain {
-        let mut rules: Vec<Rule> = self.sent_by_directors().into_iter().collect();
+        let mut rules = self.back_from_reentry();
+        rules.extend(self.sent_by_directors());
         rules.extend(self.addresses_first());
         rules.extend(self.ports_first());
         if !self.vips4.is_empty() {
@@ -38,6 +39,7 @@ impl Plan<'_> {
                     .chain([Statement::In(Expr::Field(Field::IpDaddr), VIPS4.into()), goto("vip4")])
                     .collect(),
             ));
+            rules.push(self.replies_to_local_clients(true));
             rules.push(rule(
                 "All other IPv4 that was sent to this host's own MAC address is its own traffic: no further look.",
                 "the host's own",
@@ -71,6 +73,7 @@ impl Plan<'_> {
                 "",
                 vec![self.for_vip6(), goto("vip6")],
             ));
+            rules.push(self.replies_to_local_clients(false));
             rules.push(rule(
                 "The same of IPv6. A solicitation may be for a shared address, whatever it was sent to.",
                 "the host's own",
@@ -102,6 +105,7 @@ impl Plan<'_> {
         }
         rules.extend(self.about_the_group());
         rules.extend(self.for_router());
+        rules.extend(self.note_transit());
         rules.push(rule(
             "Nothing else may come in by the shared MAC: hosts that forward would forward it once each.",
             "not for a shared address",

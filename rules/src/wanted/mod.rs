@@ -6,6 +6,7 @@
 mod addresses;
 mod answering;
 mod arrival;
+mod bridge;
 mod direct;
 mod each_other;
 mod egress;
@@ -14,13 +15,14 @@ mod fields;
 mod forward;
 mod gateway;
 mod group;
+mod hairpin;
 mod having;
 pub(crate) mod lease;
+pub(crate) mod local_clients;
 mod lookup;
 mod marks;
 mod misdirected;
 mod nat;
-pub(crate) mod own_programs;
 mod persistent;
 mod ports;
 mod probes;
@@ -33,7 +35,7 @@ mod tracking;
 mod untranslated;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     time::Duration,
 };
@@ -52,11 +54,12 @@ pub use self::forward::{FORWARD_SLOTS, Forward, Forwarding, RealServer, Sent, Se
 pub use self::gateway::{Gateway, gateway_mac};
 pub use self::group::{joined_group, shared_device_mac};
 pub use self::lease::{Lease, Token};
+pub use self::local_clients::{CHECKS_GROUP, HERE};
 pub(crate) use self::misdirected::MISDIRECTED;
-pub use self::own_programs::{CHECKS_GROUP, HERE};
 pub use self::persistent::Persistence;
 pub use self::probes::Probes;
 pub(crate) use self::probes::{HOSTS, PROBED, PROBED_FOR};
+pub(crate) use self::routed::TRANSIT;
 pub use self::service::{Affinity, Service, SliceState};
 pub(crate) use self::service::{RELAYS, SLICES, kind_and_service};
 pub use self::sets::RELAYED_FOR;
@@ -111,6 +114,8 @@ pub struct Wanted {
     pub device: String,
     /// That device's own address: the source that frames are given on the way out.
     pub device_mac: MacAddr,
+    /// Indexes of the interfaces to which rules send frames.
+    pub indexes: Indexes,
     /// The device that holds the shared addresses.
     pub shared: String,
     /// Whether that device has a mask of its own too. For this it must exist, as the service device must.
@@ -120,6 +125,8 @@ pub struct Wanted {
     pub cluster_mac: MacAddr,
     /// The shared IP addresses. Order and repetition do not matter.
     pub vips: Vec<IpAddr>,
+    /// Prefix lengths of the VIPs whose subnets get a route through the service interface. The rules do not depend on them.
+    pub prefixes: BTreeMap<IpAddr, u8>,
     /// Whether the shared addresses are clients' router: what comes for other addresses is judged by the client, too.
     pub router: bool,
     /// Number of slices of the client hash space.
@@ -161,6 +168,15 @@ pub struct Wanted {
     pub longest_lease: Duration,
     /// Secret that makes a frame of this host a renewal of its lease.
     pub token: Token,
+}
+
+/// Interface indexes, which are known only on the host itself.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Indexes {
+    /// The service interface.
+    pub device: u32,
+    /// The macvlan interface that holds the VIPs, if the service interface is a bridge or a VLAN on one.
+    pub macvlan_on_bridge: Option<u32>,
 }
 
 impl Wanted {
@@ -262,6 +278,8 @@ impl<'a> Plan<'a> {
         chains.extend(self.services());
         chains.extend(self.slice_states());
         chains.extend(self.gateway_chains());
+        chains.extend(self.reentered());
+        chains.extend(self.hairpin_chains());
         chains.push(self.egress());
         chains.extend(self.mask());
         chains
@@ -342,6 +360,8 @@ mod tests {
             table: TABLE,
             device: "eth0".into(),
             device_mac: MacAddr([2, 0, 0, 0, 0, 1]),
+            indexes: Default::default(),
+            prefixes: Default::default(),
             shared: "onemac0".into(),
             second_mask: false,
             cluster_mac: MacAddr([2, 0xbf, 192, 0, 2, 53]),
@@ -448,9 +468,10 @@ mod tests {
         assert_eq!(families, [Family::Netdev, Family::Inet, Family::Arp]);
         let chains = rules.tables.iter().flat_map(|t| &t.chains);
         let statements: Vec<&Statement> = chains.flat_map(|c| &c.rules).flat_map(|r| &r.statements).collect();
-        let asks = |s: &&Statement| {
-            matches!(s, Statement::Known | Statement::Assured | Statement::NoTrack | Statement::NoTcpOpening)
-        };
+        let asks =
+            |s: &&Statement| matches!(s, Statement::Known | Statement::Assured | Statement::NoTcpOpening);
         assert!(!statements.iter().any(asks), "{statements:#?}");
+        // Only frames that another bridge forwards are kept from the host's own use of conntrack.
+        assert_eq!(statements.iter().filter(|s| ***s == Statement::NoTrack).count(), 1);
     }
 }

@@ -1,11 +1,54 @@
 //! Packets that clients send to the shared MAC address for other addresses, where it is their router's.
 
+use std::time::Duration;
+
 use super::{PACKET_HOST, Plan, chain, drop, fields::*, goto, rule};
 use crate::model::*;
 
 const ROUTED: &str = "routed";
 
+/// Sets of the IPv4 and IPv6 destinations of packets that were dropped because `router` is off.
+pub(crate) const TRANSIT: [&str; 2] = ["not_routed4", "not_routed6"];
+const TRANSIT_KEPT: Duration = Duration::from_secs(3);
+const TRANSIT_MAX: u32 = 16;
+
 impl Plan<'_> {
+    pub(super) fn transit_sets(&self) -> Vec<Set> {
+        let set = |is_v4: bool| Set {
+            name: TRANSIT[usize::from(!is_v4)].into(),
+            key: if is_v4 { KeyType::Ipv4 } else { KeyType::Ipv6 },
+            size: Some(TRANSIT_MAX),
+            timeout: Timeout::All(TRANSIT_KEPT),
+            data: None,
+            filled: Filled::ByPackets,
+            comment: "destinations of packets that were dropped because router is off".into(),
+            why: "Addresses for which clients have recently used a VIP as their gateway.".into(),
+            elements: Vec::new(),
+        };
+        self.versions().filter(|_| !self.wanted.router).map(|version| set(version.is_v4)).collect()
+    }
+
+    /// Rules that record the packets which only a router would accept, so that the agent can warn about them.
+    pub(super) fn note_transit(&self) -> Vec<Rule> {
+        let note = |is_v4: bool| {
+            let destination = if is_v4 { Field::IpDaddr } else { Field::Ip6Daddr };
+            rule(
+                "A client uses a VIP as its gateway although `router` is off.",
+                "",
+                vec![
+                    Statement::Compare(Expr::PacketType, Op::Ne, PACKET_HOST),
+                    Statement::Compare(
+                        Expr::Field(Field::EtherDaddr),
+                        Op::Eq,
+                        Value::Mac(self.wanted.cluster_mac),
+                    ),
+                    Statement::Update(TRANSIT[usize::from(!is_v4)].into(), Expr::Field(destination)),
+                ],
+            )
+        };
+        self.versions().filter(|_| !self.wanted.router).map(|version| note(version.is_v4)).collect()
+    }
+
     /// Rule that leads what is left for the shared MAC address to the chain below.
     pub(super) fn for_router(&self) -> Option<Rule> {
         let for_cluster =

@@ -108,6 +108,8 @@ impl Plan<'_> {
         sets.extend(self.probing_hosts());
         sets.extend(self.probed("in by the service device"));
         sets.push(self.misdirecting());
+        sets.push(self.hairpin_set());
+        sets.extend(self.transit_sets());
         sets.extend(self.direct_sets());
         sets.extend(self.gateway_sets());
         sets.extend(self.elsewhere());

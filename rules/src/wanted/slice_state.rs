@@ -2,8 +2,8 @@
 
 use super::{
     CAME_EARLY, CAME_FLOODED, CAME_RELAYED, DELIVERED, ELSEWHERE4, ELSEWHERE6, FENCE,
-    FIRST_ICMPV6_INFORMATIONAL, Forwarding, HEIR, ICMP_ERRORS, INCOMING, LEASED, MOVING, ND_SOLICIT,
-    PACKET_HOST, Plan, RELAYING, SHARED, Service, TAKING, WITH_PORTS, accept, chain,
+    FIRST_ICMPV6_INFORMATIONAL, Forwarding, HEIR, ICMP_ERRORS, INCOMING, LEASED, MOVING, ND_ANNOUNCING,
+    ND_SOLICIT, PACKET_HOST, Plan, RELAYING, SHARED, Service, TAKING, WITH_PORTS, accept, chain,
     direct::HERE,
     drop,
     fields::{ARP, IP, IP6, SOURCE4, SOURCE6, WHOLE4, WHOLE6},
@@ -105,23 +105,20 @@ impl Plan<'_> {
             )
         };
         let to_shared = Statement::SetMac(Field::EtherDaddr, self.shared_mac());
-        let mut rules = Vec::new();
-        if !self.vips4.is_empty() {
-            rules.push(as_own(IP));
-        }
-        if !self.vips6.is_empty() {
-            rules.push(rule(
-                "Questions for the address go to the shared device, which has it: by its own MAC address, since broadcasts \
-                 wait there for a worker that a busy host delays.",
+        let discovery = (!self.vips6.is_empty()).then(|| {
+            rule(
+                "Neighbour discovery goes to the macvlan interface, which has the address. It needs advertisements to resolve a \
+                 neighbour whose solicitation had no link-layer address. Unicast avoids the queue in which broadcasts wait.",
                 "",
-                vec![
-                    Statement::Compare(Expr::Field(Field::Icmpv6Type), Op::Eq, ND_SOLICIT),
-                    to_shared.clone(),
-                    accept(),
-                ],
-            ));
-            rules.push(as_own(IP6));
-        }
+                vec![Statement::In(Expr::Field(Field::Icmpv6Type), ND_ANNOUNCING.into()), to_shared.clone(), accept()],
+            )
+        });
+        let ip4 = (!self.vips4.is_empty()).then(|| as_own(IP));
+        let mut rules: Vec<Rule> = match self.reenter() {
+            reenter if reenter.is_empty() => ip4.into_iter().chain(discovery).collect(),
+            reenter => discovery.into_iter().chain(reenter).chain(ip4).collect(),
+        };
+        rules.extend((!self.vips6.is_empty()).then(|| as_own(IP6)));
         rules.push(rule("ARP, for the shared device too.", "", vec![to_shared, accept()]));
         let (comment, why) = ("accepted: in by the service device", "What has been accepted.");
         match self.direct_first() {

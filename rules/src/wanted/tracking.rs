@@ -7,7 +7,9 @@ use std::net::IpAddr;
 use super::{
     IPPROTO_ICMPV6, Plan, Service, VIPS4, VIPS6, accept, chain, drop,
     forward::{TCP, UDP},
-    goto, hooked, rule,
+    goto,
+    hairpin::LOOPBACK,
+    hooked, rule,
     sets::fixed,
 };
 use crate::{jhash::jhash, model::*};
@@ -132,7 +134,13 @@ impl Plan<'_> {
     pub(super) fn untracked_out(&self) -> Option<Chain> {
         let addresses =
             [(self.perhaps_from_vip4(), Field::IpSaddr), (self.perhaps_from_vip6(), Field::Ip6Saddr)];
-        let rules = || self.untracked(addresses, Expr::ProtocolFromPort, Field::ThSport);
+        let local = rule(
+            "Health checks and local clients are tracked in both directions, or the host's NAT rules would translate only one.",
+            "",
+            vec![Statement::Compare(Expr::OutputName, Op::Eq, Value::Name(LOOPBACK.into())), accept()],
+        );
+        let rules =
+            || [vec![local], self.untracked(addresses, Expr::ProtocolFromPort, Field::ThSport)].concat();
         self.knows_services().then(|| {
             hooked(
                 "untracked_out",

@@ -143,6 +143,8 @@ fn any_wanted() -> impl Strategy<Value = Wanted> {
                 gossip: elsewhere.first().map(|&end| SocketAddr::from(end)),
                 device: device.into(),
                 device_mac: device_mac.into(),
+                indexes: Default::default(),
+                prefixes: Default::default(),
                 shared: "onemac0".into(),
                 second_mask: false,
                 cluster_mac: cluster_mac.into(),

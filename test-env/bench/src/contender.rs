@@ -199,6 +199,8 @@ pub fn wanted(services: Vec<Service>) -> Wanted {
         table: onemac_rules::TABLE,
         device: DEVICE.into(),
         device_mac: DEVICE_MAC.into(),
+        indexes: Default::default(),
+        prefixes: Default::default(),
         shared: "onemac0".into(),
         second_mask: false,
         cluster_mac: CLUSTER_MAC.into(),

@@ -190,27 +190,3 @@ fn what_would_go_wrong_is_said_before_the_first_start() -> Result<()> {
     ensure!(ended.code == 2, "{ended:?}");
     Ok(())
 }
-
-/// Docker and Kubernetes make this setting, which is harmless unless the service device is a bridge.
-#[test]
-#[ignore = "needs root"]
-fn a_bridge_that_shows_its_frames_to_the_firewall_is_named() -> Result<()> {
-    let lab = Lab::build(&Plan::hosts(2))?;
-    let host = lab.host(1);
-    host.netns().ip("link add br0 type bridge\nlink set eth0 master br0\nlink set br0 up\n")?;
-    let mut definition = lab.definition().clone();
-    definition.hosts[0].interface = "br0".into();
-    host.write_definition(&definition)?;
-    let tells = || -> Result<bool> {
-        let (_, report) = before_start(host)?;
-        Ok(bad(&report).iter().any(|finding| finding.to_string().contains("the bridge br0 shows its frames")))
-    };
-    host.netns().run(
-        "sysctl",
-        &["-qw", "net.bridge.bridge-nf-call-iptables=0", "net.bridge.bridge-nf-call-ip6tables=0"],
-    )?;
-    ensure!(!tells()?, "it is off");
-    host.netns().run("sysctl", &["-qw", "net.bridge.bridge-nf-call-iptables=1"])?;
-    ensure!(tells()?, "it is on");
-    Ok(())
-}

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::frames::{self, Injector, mac};
-use onemac_test_env::{Capture, Host, Lab, Pinger, Plan, addr, client_v4, client_v6, warns_of};
+use onemac_test_env::{Capture, Host, Lab, Pinger, Plan, addr, client_v4, client_v6};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 const PORT: u16 = 9000;
@@ -46,24 +46,6 @@ impl Line {
         };
         exchange().with_context(|| format!("{} broke {when}", self.what))
     }
-}
-
-/// The kernel would take the shared address to ask from, although that is deprecated, and other hosts would get the answers.
-#[test]
-#[ignore = "needs root"]
-fn a_host_without_an_own_ipv6_address_is_told() -> Result<()> {
-    let lab = Lab::build(&Plan::hosts(2))?;
-    let host = lab.host(1);
-    // The router's link-local address follows from its MAC address.
-    host.netns().ip(&format!(
-        "addr del {}/64 dev eth0\nroute replace default via fe80::ff:fe00:1 dev eth0",
-        host.v6()
-    ))?;
-    lab.start_agents()?;
-    let tells = || Ok(warns_of(&host.status()?, "no IPv6 address of its own"));
-    lab.wait_until("a warning", PATIENCE, tells)?;
-    host.netns().ip(&format!("addr add {}/64 dev eth0 nodad", host.v6()))?;
-    lab.wait_until("the warning to go", PATIENCE, || Ok(!tells()?)).map(drop)
 }
 
 #[test]

@@ -166,18 +166,14 @@ fn own_programs_keep_their_ways_and_databases_have_one_writer() -> Result<()> {
     gets(SINGLE, "h1")?;
     answers_by_device()?;
 
-    // Other programs remove routes, and an operator may have made the kernel's first rule again.
+    // Other programs remove routes. The agent has no routing rules.
     let rules = || host.netns().run("ip", &["rule"]);
     let before = rules()?;
-    ensure!(before.lines().count() == 5, "one rule more than once:\n{before}");
-    host.netns().ip("rule add pref 0 lookup local\nrule del pref 0 lookup local protocol kernel")?;
+    ensure!(before.lines().count() == 3, "more rules than the kernel's own:\n{before}");
     for _ in 0..2 {
-        host.netns().ip("route flush table 7947")?;
-        lab.wait_until("the ways to be back", PATIENCE, || {
-            Ok(host
-                .netns()
-                .run("ip", &["route", "show", "table", "7947"])
-                .is_ok_and(|it| it.lines().count() == 2))
+        host.netns().ip("route flush table local proto 147")?;
+        lab.wait_until("the routes to be back", PATIENCE, || {
+            Ok(host.netns().ip("route show table local proto 147")?.lines().count() == 2)
         })?;
     }
     lab.wait_settled()?;

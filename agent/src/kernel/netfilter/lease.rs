@@ -161,9 +161,9 @@ impl LeaseThread {
 
     /// Gives the kernel the wanted lease.
     fn look(&mut self) -> Result<(), Error> {
-        let (until, renewal) = {
+        let (until, renewal, installs) = {
             let terms = self.terms.lock();
-            (terms.until, terms.renewal.clone())
+            (terms.until, terms.renewal.clone(), terms.installs)
         };
         self.notice_clock_steps();
         let Some(renewal) = renewal else {
@@ -179,7 +179,7 @@ impl LeaseThread {
         };
         self.stands = true;
         let longest = renewal.longest_lease;
-        match self.rules.renew(Renewal { lease: Some(lease), ..renewal.clone() }) {
+        match self.rules.extend(Renewal { lease: Some(lease), ..renewal.clone() }) {
             Ok(renewed) => {
                 self.shared.renewed.store((until - lease.early(longest)).0, Ordering::Release);
                 self.tell_how(renewed, &renewal.device);
@@ -197,6 +197,14 @@ impl LeaseThread {
                 let advice = "this host answers nothing until then";
                 self.shared.warnings.raise(RENEWAL, error.to_string(), advice);
                 Ok(())
+            }
+            Err(error @ Error::LeaseRemoved) => {
+                // The tables may be stale, so they get no lease until they have been installed again.
+                let mut terms = self.terms.lock();
+                if terms.installs == installs {
+                    terms.renewal = None;
+                }
+                Err(error)
             }
             Err(error) => Err(error),
         }
@@ -229,10 +237,10 @@ impl LeaseThread {
     }
 }
 
-/// Tells the rules for own programs that the agent lives, by the mark of a packet that stays on this host.
+/// Tells the rules for own programs that the agent lives, by the priority of a packet that stays on this host.
 fn say_awake(vip: IpAddr) -> io::Result<()> {
     let socket = crate::kernel::addresses::socket_for(vip)?;
-    setsockopt(&socket, sockopt::Mark, &HERE)?;
+    setsockopt(&socket, sockopt::Priority, &HERE.cast_signed())?;
     socket.send_to(&[], (vip, DISCARD)).map(drop)
 }
 

@@ -143,8 +143,12 @@ impl State {
                         self.traced.take_if(|(_, asked)| clock::now().since(*asked) >= TRACED);
                         self.trace(self.traced.is_some());
                         self.judge_misdirected();
-                        let _ =
-                            done.send(RulesState { refused: self.refused.clone(), repairs: self.repairs });
+                        let not_routed = self.rules.not_routed(&self.wanted).unwrap_or_default();
+                        let _ = done.send(RulesState {
+                            refused: self.refused.clone(),
+                            repairs: self.repairs,
+                            not_routed,
+                        });
                     }
                 }
                 Request::Open { done } => drop(done.send(self.open_gate())),
@@ -288,11 +292,11 @@ impl State {
         }
         self.shared.foreign.store(true, Ordering::Release);
         if self.rules.are_gone().unwrap_or(false) {
-            // The mask is gone with the rules: a frame of the shared device would teach the switch the port of the cluster MAC,
-            // and one host would get every frame for minutes.
-            let shut = self.shared.gate.shut();
-            self.repaired("another program removed the rules; the agent restores them");
-            if self.reinstall() && shut.is_ok() && self.shared.gate.open().is_err() {
+            // Without the second fence, the host would accept every client and teach the switch the cluster MAC. With it, the
+            // interfaces stay up and keep their IPv6 addresses.
+            let is_shut = !self.shared.gate.is_fenced() && self.shared.gate.shut().is_ok();
+            self.repaired("another program removed onemac's nftables rules; the agent restores them");
+            if self.reinstall() && is_shut && self.shared.gate.open().is_err() {
                 self.shared.turned.notify_one();
             }
             return;
@@ -551,6 +555,8 @@ mod tests {
             device: "eth0".into(),
             device_mac: MacAddr([2, 0, 0, 0, 0, 1]),
             table: onemac_rules::TABLE,
+            indexes: Default::default(),
+            prefixes: Default::default(),
             shared: "onemac0".into(),
             second_mask: false,
             cluster_mac: MacAddr([2, 0xbf, 192, 0, 2, 53]),

@@ -83,6 +83,8 @@ pub fn wanted(vips: &[&str]) -> Wanted {
         table: onemac_rules::TABLE,
         device: DEVICE.into(),
         device_mac: DEVICE_MAC,
+        indexes: Default::default(),
+        prefixes: Default::default(),
         shared: "onemac0".into(),
         second_mask: false,
         cluster_mac: CLUSTER_MAC,
@@ -302,6 +304,16 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
                 lease: None,
                 services: vec![Service::everything("default", false)],
                 ..wanted(&["192.0.2.53"])
+            },
+        ),
+        (
+            "bridge",
+            Wanted {
+                slices: 16,
+                services: vec![everything().owning([1, 6, 11])],
+                lease: None,
+                indexes: onemac_rules::Indexes { device: 2, macvlan_on_bridge: Some(5) },
+                ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
         // Few slices: docs/ruleset.md sends readers to this one.

@@ -1,1 +1,10 @@
 //! onemac beside other software on a host: policy routing, NAT, VPNs, containers and firewall reloads.
+
+mod addresses;
+mod bridge;
+mod flush;
+mod health_checks;
+mod mixed_host;
+mod routing;
+mod software;
+mod support;

@@ -1,35 +1,37 @@
-//! Packets of this host's own programs for a shared address. This host has the address, so the kernel would keep them all. They
-//! stay here where this host serves what they ask for; all others leave by the service device, as those of any client.
+//! Decides which host serves a local client: a program on this host that connects to a VIP.
 //!
-//! The host's routing rules lead packets without the mark [`HERE`] out, with the host's own address as their source.
+//! The kernel keeps such packets on the host, because the VIP is a local address. That is right for health checks, and for
+//! services that this host serves. All other packets are tagged as [`REMOTE`], and `hairpin` sends them to the cluster. Tags
+//! are packet priorities and not marks, so the host's routing, NAT and CONNMARK rules neither see nor change them.
+//!
+//! The comments of sets and chains that 0.2.0 has are unchanged. A different comment would make an upgrade replace the table.
 
 use super::{
-    Plan, Service, SliceState, VIPS4, VIPS6, Wanted, accept, chain, drop, goto, hooked, jump,
-    ports::verdicts, rule, sets::fixed,
+    Plan, Service, SliceState, VIPS4, VIPS6, Wanted, accept, chain, drop, goto, hairpin::LOOPBACK, hooked,
+    jump, ports::verdicts, rule, sets::fixed,
 };
 use crate::model::*;
 
-/// The mark of packets that stay on this host, the letters "here". The agent's own sockets have it too.
+/// Priority (`SO_PRIORITY`) of the agent's own sockets, whose packets always stay on this host.
 pub const HERE: u32 = u32::from_be_bytes(*b"here");
-/// Group of the commands that check this host's servers: their packets stay here. No distribution gives this number away.
+/// Priority of packets that another host is to serve.
+pub(super) const REMOTE: u32 = u32::from_be_bytes(*b"away");
+/// Group of the commands that check this host's servers: their packets stay here. No distribution assigns this number.
 pub const CHECKS_GROUP: u32 = 61_053;
 
-/// Where the kernel finds a packet's route anew if its mark has changed (linux/netfilter_ipv4.h).
+/// After conntrack and before DNAT (linux/netfilter_ipv4.h).
 const MANGLE: i32 = -150;
 const ASKED: &str = "asked";
 /// Chain for packets that stay.
 const ANSWERED_HERE: &str = "answered_here";
-/// Chain for packets to servers that must not be two: they stay only while the agent renews the lease.
+/// Chain for packets to a service with a single writer, which stay only while the agent renews the lease.
 const ANSWERED_AWAKE: &str = "answered_awake";
-/// Set that has the mark [`HERE`] for as long.
-const AWAKE: &str = "awake";
+/// Set that contains [`HERE`] while the agent renews the lease.
+const AGENT_ALIVE: &str = "agent_alive";
 /// Chain for connections that begin here, and stay.
 const BEGUN_HERE: &str = "begun_here";
 /// The same where other hosts serve too: connections that this host has with them stay there.
 const NEW_HERE: &str = "new_here";
-
-/// The end of a frame's destination. Packets of own programs have no frame yet, and nft reads the whole field only on the way in.
-const FRAME_FOR: RawField = RawField { base: Base::Link, offset: 2, len: 4 };
 
 const TCP: Key = Key::Named(6, "tcp");
 const WITHOUT_CONNECTION: [Key; 3] =
@@ -82,7 +84,7 @@ pub(crate) fn edits(from: &Wanted, to: &Wanted) -> Vec<Edit> {
 }
 
 impl Plan<'_> {
-    pub(super) fn own_programs_sets(&self) -> Vec<Set> {
+    pub(super) fn local_client_sets(&self) -> Vec<Set> {
         let mut sets = Vec::new();
         for service in self.all() {
             if service.ports.is_some() && !service.takes_all() {
@@ -103,14 +105,14 @@ impl Plan<'_> {
             sets.push(verdicts(&service.here_map(), KeyType::Protocol, about, here(self.wanted, service)));
         }
         sets.extend(self.cuts().then(|| Set {
-            name: AWAKE.into(),
-            key: KeyType::Mark,
+            name: AGENT_ALIVE.into(),
+            key: KeyType::Priority,
             size: Some(1),
             timeout: Timeout::All(self.wanted.longest_lease),
             data: None,
             filled: Filled::ByPackets,
             comment: "whether the agent renews the lease".into(),
-            why: "The mark of what stays, while the agent renews the lease.".into(),
+            why: "Has an element for as long as the agent renews the lease.".into(),
             elements: Vec::new(),
         }));
         sets
@@ -147,101 +149,108 @@ impl Plan<'_> {
         rules
     }
 
-    pub(super) fn own_programs(&self) -> Vec<Chain> {
-        let (mut first, mut asked, mut chains) = (Vec::new(), Vec::new(), Vec::new());
-        let to_this_host = Value::Raw(self.wanted.device_mac.0[2..].to_vec());
-        asked.push(rule(
-            "A client's packet that IPVS sends on, still in the frame in which it came: a mark would bring it back here.",
-            "forwarded by IPVS",
-            vec![Statement::Compare(Expr::Raw(FRAME_FOR), Op::Eq, to_this_host), accept()],
-        ));
-        if self.cuts() {
-            let is_agent = Statement::Compare(Expr::Mark, Op::Eq, Value::Number(HERE));
-            let why = "The agent sends such a packet with each renewal of the lease.";
-            asked.push(rule(
-                why,
-                "the agent lives",
-                vec![is_agent, Statement::Update(AWAKE.into(), Expr::Mark)],
-            ));
-        }
+    pub(super) fn local_client_chains(&self) -> Vec<Chain> {
         let versions = [
-            (!self.vips4.is_empty(), self.perhaps_for_vip4(), [Field::IpSaddr, Field::IpDaddr], VIPS4),
-            (!self.vips6.is_empty(), self.perhaps_for_vip6(), [Field::Ip6Saddr, Field::Ip6Daddr], VIPS6),
+            (!self.vips4.is_empty(), self.perhaps_for_vip4(), Field::IpDaddr, VIPS4),
+            (!self.vips6.is_empty(), self.perhaps_for_vip6(), Field::Ip6Daddr, VIPS6),
         ];
-        for (_, perhaps, [from, to], vips) in versions.into_iter().filter(|(there, ..)| *there) {
-            let is_asked = [Statement::In(Expr::Field(to), vips.into()), goto(ASKED)];
-            first.push(rule("For a shared address.", "", perhaps.into_iter().chain(is_asked).collect()));
-            asked.push(rule(
-                "In the name of a shared address, to which the answer could not come back: the agent's checks.",
-                "",
-                vec![Statement::In(Expr::Field(from), vips.into()), goto(ANSWERED_HERE)],
-            ));
-        }
-        asked.push(rule(
-            "Commands that check this host's servers.",
-            "checks",
-            vec![
-                Statement::Compare(Expr::SocketGroup, Op::Eq, Value::Number(CHECKS_GROUP)),
-                goto(ANSWERED_HERE),
-            ],
-        ));
-        if self.tracked {
-            let why = "A connection stays where it began, whoever serves since.";
-            asked.push(rule(why, "begun here", vec![Statement::BegunHere, goto(ANSWERED_HERE)]));
-        }
-        let by_map = |service: &Service| {
-            let look = vec![Statement::Vmap(Expr::L4Proto, service.here_map())];
-            rule("What is not in the map leaves.", "", look)
-        };
-        for service in self.by_port() {
-            for asks in self.asking_for(service) {
-                let asks = [asks, vec![goto(&service.own(ASKED))]].concat();
-                asked.push(rule("A service by its ports or address.", &service.name, asks));
-            }
-            let why = "Own programs' packets for one service.";
-            chains.push(chain(
-                &service.own(ASKED),
-                "own programs ask for a service",
-                why,
-                vec![by_map(service)],
-            ));
-        }
-        asked.push(by_map(&self.rest));
-        let hook = Hook { place: Place::Rerouting, priority: MANGLE };
-        let why = "What this host's own programs send to a shared address.";
-        let mut all = vec![
-            hooked("own_programs", hook, "own programs ask the host that serves", why, first),
-            chain(ASKED, "own programs ask for a shared address", "Who answers?", asked),
-            chain(
-                ANSWERED_HERE,
-                "answered by this host",
-                "The kernel finds the route anew, and by this mark it is the one to this host.",
-                vec![rule("The mark of what stays.", "", vec![Statement::SetMark(HERE), accept()])],
+        let entry =
+            versions.into_iter().filter(|(there, ..)| *there).map(|(_, perhaps, destination, vips)| {
+                let is_local_client = [
+                    Statement::In(Expr::Field(destination), vips.into()),
+                    Statement::Compare(Expr::OutputName, Op::Eq, Value::Name(LOOPBACK.into())),
+                    goto(ASKED),
+                ];
+                let why = "For a VIP. Packets that IPVS forwards pass here too, but are not routed to lo.";
+                rule(why, "", perhaps.into_iter().chain(is_local_client).collect())
+            });
+        let mut chains = vec![
+            hooked(
+                "local_clients",
+                Hook { place: Place::Output, priority: MANGLE },
+                "local clients get the host that serves",
+                "Packets that programs on this host send to a VIP.",
+                entry.collect(),
             ),
+            chain(ASKED, "own programs ask for a shared address", "Which host serves?", self.choose_host()),
         ];
+        chains.extend(self.staying());
+        chains.extend(self.by_port().map(|service| {
+            let why = "Packets of local clients for one service.";
+            chain(&service.own(ASKED), "own programs ask for a service", why, by_map(service).into())
+        }));
+        chains
+    }
+
+    fn choose_host(&self) -> Vec<Rule> {
+        let is_agent = || Statement::Compare(Expr::Priority, Op::Eq, Value::Number(HERE));
+        let mut rules = Vec::new();
         if self.cuts() {
-            let is_awake = Statement::In(Expr::Mark, AWAKE.into());
-            let rules = vec![
-                rule("The mark of what stays.", "", vec![Statement::SetMark(HERE)]),
-                rule("The agent renews the lease.", "", vec![is_awake, accept()]),
-                rule("Another host may serve.", "", vec![Statement::SetMark(0)]),
+            let why = "The agent sends such a packet with each renewal of the lease.";
+            rules.push(rule(
+                why,
+                "",
+                vec![is_agent(), Statement::Update(AGENT_ALIVE.into(), Expr::Priority)],
+            ));
+        }
+        rules.push(rule("The agent's own health checks.", "health checks", vec![is_agent(), accept()]));
+        for version in self.versions() {
+            let (source, vips) =
+                if version.is_v4 { (Field::IpSaddr, VIPS4) } else { (Field::Ip6Saddr, VIPS6) };
+            let why = "From a VIP, as most health checks are. Another host's reply could not come back.";
+            rules.push(rule(why, "", vec![Statement::In(Expr::Field(source), vips.into()), accept()]));
+        }
+        let is_check = Statement::Compare(Expr::SocketGroup, Op::Eq, Value::Number(CHECKS_GROUP));
+        rules.push(rule("Commands of exec checks.", "exec checks", vec![is_check, accept()]));
+        if self.tracked {
+            let why = "A connection stays on the host where it began.";
+            rules.push(rule(why, "began here", vec![Statement::BegunHere, accept()]));
+        }
+        for service in self.by_port() {
+            for is_for in self.asking_for(service) {
+                let statements = [is_for, vec![goto(&service.own(ASKED))]].concat();
+                rules.push(rule("A service, by its ports or its address.", &service.name, statements));
+            }
+        }
+        rules.extend(by_map(&self.rest));
+        rules
+    }
+
+    /// The chains to which the maps lead while this host serves.
+    fn staying(&self) -> Vec<Chain> {
+        let stay = vec![rule("The local route delivers it.", "", vec![accept()])];
+        let mut chains = vec![chain(ANSWERED_HERE, "answered by this host", "This host serves.", stay)];
+        if self.cuts() {
+            let is_alive = vec![
+                Statement::SetPriority(HERE),
+                Statement::In(Expr::Priority, AGENT_ALIVE.into()),
+                accept(),
             ];
-            let why = "Without its agent this host must not have a second writer.";
-            all.push(chain(ANSWERED_AWAKE, "answered by this host while its agent lives", why, rules));
+            let rules = vec![rule("The agent renews the lease.", "", is_alive), remote()];
+            let why = "Without its agent, this host must not become a second writer.";
+            chains.push(chain(ANSWERED_AWAKE, "answered by this host while its agent lives", why, rules));
         }
         if self.tracked {
-            let begun =
-                vec![rule("Remembered by conntrack.", "", vec![Statement::BeginHere, goto(ANSWERED_HERE)])];
+            let begun = vec![rule("Conntrack remembers it.", "", vec![Statement::BeginHere, accept()])];
+            let elsewhere = vec![Statement::Known, Statement::SetPriority(REMOTE), accept()];
             let new = vec![
-                rule("Connections with other hosts stay there.", "", vec![Statement::Known, accept()]),
+                rule("Connections with other hosts stay there.", "", elsewhere),
                 rule("All others begin here.", "", vec![goto(BEGUN_HERE)]),
             ];
-            all.push(chain(BEGUN_HERE, "connections that stay here", "All slices are this host's.", begun));
-            all.push(chain(NEW_HERE, "new connections stay here", "Other hosts serve too.", new));
+            chains.push(chain(BEGUN_HERE, "connections that stay here", "This host owns all slices.", begun));
+            chains.push(chain(NEW_HERE, "new connections stay here", "Other hosts serve too.", new));
         }
-        all.extend(chains);
-        all
+        chains
     }
+}
+
+fn by_map(service: &Service) -> [Rule; 2] {
+    let lookup = vec![Statement::Vmap(Expr::L4Proto, service.here_map())];
+    [rule("The map has the protocols that this host serves.", "", lookup), remote()]
+}
+
+fn remote() -> Rule {
+    rule("Another host serves.", "", vec![Statement::SetPriority(REMOTE)])
 }
 
 #[cfg(test)]
@@ -250,7 +259,7 @@ mod tests {
     use SliceState::{Foreign, Moving, Own, Shared};
 
     #[test]
-    fn who_serves_answers_its_own_programs() {
+    fn serving_host_keeps_its_local_clients() {
         let of = |tracked: bool, states: [SliceState; 2]| {
             let slices = (0..).zip(states).collect();
             let service = Service { slices, ..Service::everything("default", tracked) };

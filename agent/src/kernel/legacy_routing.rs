@@ -1,0 +1,190 @@
+//! Undoes the changes that release 0.2.0 made to the host's routing policy.
+//!
+//! That release put two rules at priority 0 and moved the kernel's `local` rule behind them. Rules that other programs then
+//! added without a priority landed at 0 too, in the wrong order. After a restart of the agent they came before the `local`
+//! rule, which can make the host unreachable.
+
+use std::net::IpAddr;
+
+use futures_util::TryStreamExt;
+use netlink_packet_route::RouteNetlinkMessage::{DelNeighbour, DelRoute, DelRule, NewRoute, NewRule};
+use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
+use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType};
+use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
+use rtnetlink::IpVersion;
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+
+use super::link::Links;
+use super::lock::Lock;
+use super::routes::LOCAL_TABLE;
+use super::rtnl::{self, attribute, family, netlink_failure};
+use crate::failure::Result;
+use crate::instance::names;
+
+/// The routing table of 0.2.0 for packets to other hosts.
+pub const TABLE: u32 = 7947;
+/// Its table for packets that stay on the host.
+pub const HERE_TABLE: u32 = 7948;
+
+impl Links {
+    /// Makes the VIPs unreachable for local clients until [`Self::remove_legacy_routing`]. The old routes and the new nftables
+    /// rules together would send every packet to another host, which would reset the connections that live here.
+    pub(super) async fn hold_legacy_routes(&self, vips: &[IpAddr]) -> Result<()> {
+        for vip in vips {
+            let query = self.handle().route().get(rtnl::route_to(*vip)?).execute();
+            let used: Vec<RouteMessage> = query.try_collect().await.unwrap_or_default();
+            if used.iter().any(|route| route.attributes.contains(&RouteAttribute::Table(TABLE))) {
+                let mut held = rtnl::route_to(*vip)?;
+                (held.header.kind, held.header.scope) = (RouteType::Unreachable, RouteScope::Universe);
+                held.header.protocol = RouteProtocol::Kernel;
+                held.attributes.push(RouteAttribute::Table(TABLE));
+                let _ = self.request(NewRoute(held), NLM_F_CREATE | NLM_F_REPLACE).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the routes and rules of 0.2.0, except those that another instance still uses, and repairs the order of the
+    /// host's own rules. `follows_old_release` is known where that agent has removed its rules just before it executed this one.
+    pub(super) async fn remove_legacy_routing(&self, follows_old_release: bool) -> Result<()> {
+        let others = self.held_addresses().await?.into_iter().filter(|(_, link)| names().is_others(link));
+        let others: Vec<IpAddr> = others.map(|(address, _)| address).collect();
+        for is_ipv4 in [true, false] {
+            let mut is_in_use = false;
+            let is_legacy = |route: &RouteMessage| {
+                let is_in = |table| route.attributes.contains(&RouteAttribute::Table(table));
+                route.header.protocol == RouteProtocol::Kernel && (is_in(TABLE) || is_in(HERE_TABLE))
+            };
+            for route in self.list_routes(is_ipv4, is_legacy).await? {
+                match rtnl::destination(&route) {
+                    Some(vip) if others.contains(&vip) => is_in_use = true,
+                    Some(vip) => self.remove_legacy_route(vip, route).await,
+                    None => {}
+                }
+            }
+            if !is_in_use {
+                self.repair_rules(is_ipv4, follows_old_release).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Errors are ignored: another instance may be doing the same.
+    async fn remove_legacy_route(&self, vip: IpAddr, route: RouteMessage) {
+        if let Some(interface) = attribute!(route.attributes, RouteAttribute::Oif) {
+            let mut neighbour = NeighbourMessage::default();
+            (neighbour.header.family, neighbour.header.ifindex) = (family(vip.is_ipv4()), *interface);
+            neighbour.attributes.push(NeighbourAttribute::Destination(vip.into()));
+            let _ = self.request(DelNeighbour(neighbour), 0).await;
+        }
+        let _ = self.request(DelRoute(route), 0).await;
+    }
+
+    async fn repair_rules(&self, is_ipv4: bool, follows_old_release: bool) -> Result<()> {
+        let _common = Lock::take_common();
+        let version = if is_ipv4 { IpVersion::V4 } else { IpVersion::V6 };
+        let rules = {
+            let _alone = self.alone().await;
+            self.handle().rule().get(version).execute().try_collect::<Vec<RuleMessage>>().await
+        };
+        let mut rules = match rules {
+            Ok(rules) => rules,
+            // The kernel has no policy routing for this IP version.
+            Err(error) if rtnl::errno(&error) == nix::errno::Errno::EAFNOSUPPORT => return Ok(()),
+            Err(error) => return Err(netlink_failure("list the routing rules", &error, "see ip rule")),
+        };
+        rules.retain(|rule| rule.header.family == family(is_ipv4));
+        let failure = |errno: nix::errno::Errno| {
+            failed!("cannot undo the routing rules of onemac 0.2.0: {}; check `ip rule`", errno.desc())
+        };
+        for rule in rules.iter().filter(|rule| is_legacy(rule)) {
+            self.request(DelRule(rule.clone()), 0).await.map_err(failure)?;
+        }
+        for (rule, priority) in displaced(&rules, follows_old_release) {
+            // The copy comes first, so that the host is never without the rule.
+            self.request(NewRule(with_priority(rule, priority)), NLM_F_CREATE).await.map_err(failure)?;
+            self.request(DelRule(with_priority(rule, 0)), 0).await.map_err(failure)?;
+            tracing::warn!(
+                "a routing rule that had landed at priority 0 because of onemac 0.2.0 now has priority {priority}; see `ip{} rule`",
+                if is_ipv4 { "" } else { " -6" }
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Returns the rules that have landed at priority 0, each with the priority that the kernel would have given it.
+fn displaced(rules: &[RuleMessage], follows_old_release: bool) -> Vec<(&RuleMessage, u32)> {
+    let at_zero = || rules.iter().filter(|rule| priority(rule) == 0);
+    // An administrator who puts a rule before the `local` rule adds that one again, which changes its protocol.
+    let was_moved = at_zero().skip(1).any(|rule| is_local(rule) && is_kernels(rule));
+    if !(follows_old_release || was_moved || rules.iter().any(is_legacy)) {
+        return Vec::new();
+    }
+    // The kernel takes one less than the first priority after the `local` rule.
+    let next = rules.iter().map(priority).find(|priority| *priority > 0).unwrap_or(0);
+    let foreign = at_zero().filter(|rule| !is_local(rule) && !is_legacy(rule));
+    foreign.zip(1..).map(|(rule, n)| (rule, next.saturating_sub(n))).collect()
+}
+
+/// The kernel lists no priority where it is 0.
+fn priority(rule: &RuleMessage) -> u32 {
+    attribute!(rule.attributes, RuleAttribute::Priority).copied().unwrap_or(0)
+}
+
+fn with_priority(rule: &RuleMessage, priority: u32) -> RuleMessage {
+    let mut rule = rule.clone();
+    rule.attributes.push(RuleAttribute::Priority(priority));
+    rule
+}
+
+fn is_kernels(rule: &RuleMessage) -> bool {
+    rule.attributes.contains(&RuleAttribute::Protocol(RouteProtocol::Kernel))
+}
+
+fn is_local(rule: &RuleMessage) -> bool {
+    rule.attributes.contains(&RuleAttribute::Table(LOCAL_TABLE.into()))
+}
+
+fn is_legacy(rule: &RuleMessage) -> bool {
+    let looks_up = |table| rule.attributes.contains(&RuleAttribute::Table(table));
+    priority(rule) == 0 && is_kernels(rule) && (looks_up(TABLE) || looks_up(HERE_TABLE))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the tables and new priorities of the rules that are moved. A rule is a priority, a table and whether its
+    /// protocol is `kernel`.
+    fn moved(first: &[(u32, u32, bool)], follows_old_release: bool) -> Vec<(u32, u32)> {
+        let rule = |&(priority, table, is_kernels): &(u32, u32, bool)| {
+            let mut rule = RuleMessage::default();
+            rule.attributes.push(RuleAttribute::Table(table));
+            rule.attributes.extend((priority > 0).then_some(RuleAttribute::Priority(priority)));
+            rule.attributes.extend(is_kernels.then_some(RuleAttribute::Protocol(RouteProtocol::Kernel)));
+            rule
+        };
+        let rules: Vec<RuleMessage> = first.iter().chain(&[(32_766, 254, true)]).map(rule).collect();
+        let table = |rule: &RuleMessage| *attribute!(rule.attributes, RuleAttribute::Table).unwrap();
+        displaced(&rules, follows_old_release)
+            .into_iter()
+            .map(|(rule, priority)| (table(rule), priority))
+            .collect()
+    }
+
+    #[test]
+    fn displaced_rules_get_the_priorities_that_the_kernel_would_have_chosen() {
+        let (local, first, second) = ((0, 255, true), (0, 100, false), (0, 101, false));
+        let expected = [(100, 32_765), (101, 32_764)];
+        assert_eq!(moved(&[(0, HERE_TABLE, true), (0, TABLE, true), local, first, second], false), expected);
+        assert_eq!(moved(&[first, local, second], false), expected);
+        assert_eq!(moved(&[local, first, second], true), expected);
+    }
+
+    #[test]
+    fn deliberate_rules_at_priority_zero_stay() {
+        assert_eq!(moved(&[(0, 255, true), (0, 100, false)], false), []);
+        assert_eq!(moved(&[(0, 100, false), (0, 255, false)], false), []);
+    }
+}

@@ -1,0 +1,212 @@
+//! The agent's routes. There are no routing rules and no tables of its own, so the host's routing policy stays as it is.
+//!
+//! Each VIP gets a local route that takes precedence over the kernel's. It gives local clients the host's own address as their
+//! source, so that another host can serve them (`rules/src/wanted/hairpin.rs`), and it names the service interface, so that
+//! servers which are bound to that interface accept them and the health checks. A VIP with a prefix length also gets a route
+//! to its subnet.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use futures_util::TryStreamExt;
+use ipnet::IpNet;
+use netlink_packet_route::RouteNetlinkMessage::{DelRoute, NewRoute};
+use netlink_packet_route::route::{
+    RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
+};
+use nix::errno::Errno;
+use rtnetlink::packet_core::NLM_F_CREATE;
+
+use super::link::{Links, ServiceDevice};
+use super::rtnl::{self, attribute, family, netlink_failure};
+use crate::failure::Result;
+use crate::instance::names;
+
+/// Identifies the agent's routes: `ip route show table all proto 147`.
+const PROTOCOL: RouteProtocol = RouteProtocol::Other(147);
+/// The kernel's table of the host's own addresses (linux/rtnetlink.h).
+pub(super) const LOCAL_TABLE: u8 = 255;
+/// Metric of subnet routes. It is high, so that the host's own route to the same subnet wins.
+const SUBNET_METRIC: u32 = 7947;
+
+/// A route of the agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Route {
+    /// Whether it is a local route to a VIP, and not a route to a subnet.
+    is_local: bool,
+    to: IpNet,
+    interface: u32,
+    metric: u32,
+    source: Option<IpAddr>,
+    mtu: Option<u32>,
+}
+
+/// Returns the routes for these VIPs. `own` are the host's addresses on the service interface.
+pub(super) fn wanted(
+    vips: &[IpAddr],
+    prefixes: &BTreeMap<IpAddr, u8>,
+    own: &[IpAddr],
+    service: &ServiceDevice,
+    macvlan: u32,
+) -> BTreeSet<Route> {
+    let mut routes = BTreeSet::new();
+    for vip in vips.iter().filter(|vip| !vip.is_multicast()) {
+        let local = Route {
+            is_local: true,
+            to: (*vip).into(),
+            interface: macvlan,
+            metric: 2,
+            source: None,
+            mtu: None,
+        };
+        // No IPv6 route can precede the kernel's, which has metric 0. This one replaces it, and vanishes with the interface.
+        routes.extend(vip.is_ipv6().then_some(local));
+        if let Some(own) = own.iter().find(|own| own.is_ipv4() == vip.is_ipv4()) {
+            let (interface, metric) = (service.index, u32::from(vip.is_ipv6()));
+            routes.insert(Route { interface, metric, source: Some(*own), mtu: Some(service.mtu), ..local });
+        }
+        if let Some(subnet) = prefixes.get(vip).and_then(|length| IpNet::new(*vip, *length).ok()) {
+            let (to, interface) = (subnet.trunc(), service.index);
+            routes.insert(Route { is_local: false, to, interface, metric: SUBNET_METRIC, ..local });
+        }
+    }
+    routes
+}
+
+/// Returns a request that deletes the preferred local route of a VIP.
+pub(super) fn deletion(vip: IpAddr) -> RouteMessage {
+    let metric = u32::from(vip.is_ipv6());
+    Route { is_local: true, to: vip.into(), interface: 0, metric, source: None, mtu: None }.message()
+}
+
+impl Links {
+    /// Whether the kernel still has these routes. This is much cheaper than listing all routes, of which a router has a million.
+    pub(super) async fn has_routes(&self, routes: &BTreeSet<Route>) -> bool {
+        for route in routes {
+            let is_there = match route.is_local {
+                true if route.source.is_none() => {
+                    self.route_used_for(route.to.addr()).await.is_some_and(|used| used.is_local)
+                }
+                true => self.route_used_for(route.to.addr()).await == Some(*route),
+                // A lookup could find a better route of the host.
+                false => self.request(NewRoute(route.message()), NLM_F_CREATE).await == Err(Errno::EEXIST),
+            };
+            if !is_there {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Makes these the only routes of this instance.
+    pub(super) async fn set_routes(&self, wanted: &BTreeSet<Route>) -> Result<()> {
+        let found = self.routes_of_instance().await?;
+        for stale in found.difference(wanted) {
+            self.delete_route(stale).await?;
+        }
+        for route in wanted.difference(&found) {
+            // Without `NLM_F_APPEND`, an IPv4 route goes before others with the same metric.
+            match self.request(NewRoute(route.message()), NLM_F_CREATE).await {
+                Ok(()) | Err(Errno::EEXIST) => {}
+                Err(errno) => return Err(failed!("cannot add the route to {}: {}", route.to, errno.desc())),
+            }
+        }
+        for replacement in wanted.iter().filter(|route| route.is_local && route.source.is_none()) {
+            let mut kernels = Route { metric: 0, ..*replacement }.message();
+            kernels.header.protocol = RouteProtocol::Kernel;
+            // It is usually gone already.
+            let _ = self.request(DelRoute(kernels), 0).await;
+        }
+        Ok(())
+    }
+
+    /// Removes the local routes that would outlive the macvlan interface. To be called before another release takes over:
+    /// 0.2.0 would never remove them, and the host would keep the VIPs after that agent has stopped.
+    pub async fn forget_ways_out(&self, keep: &[IpAddr]) -> Result<()> {
+        let goes = |route: &&Route| route.source.is_some() && !keep.contains(&route.to.addr());
+        for route in self.routes_of_instance().await?.iter().filter(goes) {
+            self.delete_route(route).await?;
+        }
+        Ok(())
+    }
+
+    /// Lists all routes of one IP version that `keep` accepts.
+    pub(super) async fn list_routes(
+        &self,
+        is_ipv4: bool,
+        keep: impl Fn(&RouteMessage) -> bool,
+    ) -> Result<Vec<RouteMessage>> {
+        let mut all = RouteMessage::default();
+        all.header.address_family = family(is_ipv4);
+        // A kernel without IPv6 answers with the routes of all other families.
+        let keep = |route: &RouteMessage| route.header.address_family == family(is_ipv4) && keep(route);
+        let _alone = self.alone().await;
+        let routes =
+            self.handle().route().get(all).execute().try_filter(|route| std::future::ready(keep(route)));
+        routes.try_collect().await.map_err(|error| netlink_failure("list the routes", &error, "see ip route"))
+    }
+
+    async fn routes_of_instance(&self) -> Result<BTreeSet<Route>> {
+        let others = self.all().await?.into_iter().filter(|link| names().is_others(&link.name));
+        let others: Vec<u32> =
+            others.flat_map(|link| [Some(link.index), link.macvlan_on]).flatten().collect();
+        let mut found = BTreeSet::new();
+        for is_ipv4 in [true, false] {
+            let routes = self.list_routes(is_ipv4, |route| route.header.protocol == PROTOCOL).await?;
+            found.extend(
+                routes.iter().filter_map(Route::parse).filter(|route| !others.contains(&route.interface)),
+            );
+        }
+        Ok(found)
+    }
+
+    async fn route_used_for(&self, address: IpAddr) -> Option<Route> {
+        let mut query = rtnl::route_to(address).ok()?;
+        query.header.flags = RouteFlags::FibMatch;
+        let found: Vec<RouteMessage> = self.handle().route().get(query).execute().try_collect().await.ok()?;
+        Route::parse(found.first()?)
+    }
+
+    async fn delete_route(&self, route: &Route) -> Result<()> {
+        // The kernel reports metrics that it was not given, and refuses a deletion in which they differ.
+        match self.request(DelRoute(Route { mtu: None, ..*route }.message()), 0).await {
+            Ok(()) | Err(Errno::ESRCH | Errno::ENODEV) => Ok(()),
+            Err(errno) => Err(failed!("cannot delete the route to {}: {}", route.to, errno.desc())),
+        }
+    }
+}
+
+impl Route {
+    fn message(&self) -> RouteMessage {
+        let mut route = RouteMessage::default();
+        let header = &mut route.header;
+        header.address_family = family(self.to.addr().is_ipv4());
+        header.destination_prefix_length = self.to.prefix_len();
+        header.protocol = PROTOCOL;
+        (header.table, header.kind, header.scope) = match self.is_local {
+            true => (LOCAL_TABLE, RouteType::Local, RouteScope::Host),
+            false => (RouteHeader::RT_TABLE_MAIN, RouteType::Unicast, RouteScope::Link),
+        };
+        route.attributes.extend([
+            RouteAttribute::Destination(self.to.addr().into()),
+            RouteAttribute::Oif(self.interface),
+            RouteAttribute::Priority(self.metric),
+        ]);
+        route.attributes.extend(self.source.map(|source| RouteAttribute::PrefSource(source.into())));
+        route.attributes.extend(self.mtu.map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])));
+        route
+    }
+
+    fn parse(route: &RouteMessage) -> Option<Self> {
+        let attributes = &route.attributes;
+        let metrics = attribute!(attributes, RouteAttribute::Metrics);
+        Some(Route {
+            is_local: route.header.kind == RouteType::Local,
+            to: IpNet::new(rtnl::destination(route)?, route.header.destination_prefix_length).ok()?,
+            interface: *attribute!(attributes, RouteAttribute::Oif)?,
+            metric: attribute!(attributes, RouteAttribute::Priority).copied().unwrap_or(0),
+            source: attribute!(attributes, RouteAttribute::PrefSource).and_then(rtnl::ip),
+            mtu: metrics.and_then(|metrics| attribute!(metrics, RouteMetric::Mtu)).copied(),
+        })
+    }
+}

@@ -1,0 +1,106 @@
+//! How the VIPs appear to the host itself and to its neighbours.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use onemac_test_env::frames::{self, Injector, mac};
+use onemac_test_env::{Capture, Lab, Snapshot, addr, client_v4, warns_of};
+use onemac_testkit::frames::{ethernet_ip, icmp_packet};
+
+use super::support::*;
+
+#[test]
+#[ignore = "needs root"]
+fn vip_is_never_the_source_of_the_hosts_own_connections() -> Result<()> {
+    let lab = Lab::build(&pair(""))?;
+    let host = lab.host(1);
+    // The router's link-local address follows from its MAC address.
+    let remove =
+        format!("addr del {}/64 dev eth0\nroute replace default via fe80::ff:fe00:1 dev eth0", host.v6());
+    host.netns().ip(&remove)?;
+    let before = Snapshot::take(host.netns())?;
+    let _servers = serve(&lab)?;
+    let wait_source = |expected: &str| {
+        lab.wait_until(&format!("the source {expected}"), PATIENCE, || {
+            let route = host.netns().ip("route get 2001:db8:ffff::1")?;
+            ensure!(route.contains(&format!("src {expected}")), "{route}");
+            Ok(true)
+        })
+    };
+    wait_source("fe80:")?;
+    ensure_alive(&mut connect_clients(&lab)?)?;
+
+    // An address on another interface is used, as it would be without onemac.
+    host.netns().ip("addr add 2001:db8:9::1/128 dev lo")?;
+    wait_source("2001:db8:9::1 ")?;
+    host.netns().ip("addr del 2001:db8:9::1/128 dev lo")?;
+    wait_source("fe80:")?;
+    host.kill_agent();
+    command(host, "clean")?;
+    before.ensure_same(&Snapshot::take(host.netns())?, "after clean")
+}
+
+/// Sends unicast solicitations without a link-layer address option, and returns the flags of the reply.
+fn solicit(lab: &Lab) -> Result<u8> {
+    // Some other address of the neighbour, which no host has resolved yet.
+    let from = IpAddr::from(onemac_test_env::neighbour_v6(7)[6]);
+    let packet = icmp_packet(from, VIPS[1], 135, &addr::VIP6.octets());
+    let frame = ethernet_ip(mac(addr::CLUSTER_MAC), mac(addr::NEIGHBOUR_MAC), &packet);
+    let (wire, tap) = (Injector::open(lab.neighbour(), "eth0")?, Capture::start(lab.neighbour(), "eth0")?);
+    let mut flags = 0;
+    lab.wait_until("a neighbour advertisement", Duration::from_secs(15), || {
+        wire.send(&frame)?;
+        let replies = tap.count(|frame| match frames::icmp(&frame.data) {
+            Some((136, message)) if frames::addresses(&frame.data) == Some((VIPS[1], from)) => {
+                flags = message[4];
+                true
+            }
+            _ => false,
+        });
+        Ok(replies > 0)
+    })?;
+    Ok(flags)
+}
+
+const ROUTER_FLAG: u8 = 0x80;
+
+#[test]
+#[ignore = "needs root"]
+fn solicitation_without_a_link_layer_address_is_answered() -> Result<()> {
+    let lab = Lab::build(&pair(""))?;
+    let _servers = serve(&lab)?;
+    assert_eq!(solicit(&lab)? & ROUTER_FLAG, 0);
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn advertisements_of_a_router_have_the_router_flag() -> Result<()> {
+    let mut plan = pair("");
+    plan.definition.more = "router: true\n".into();
+    let lab = Lab::build(&plan)?;
+    for host in lab.hosts() {
+        host.netns().sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv6.conf.all.forwarding", "1")])?;
+    }
+    let _servers = serve(&lab)?;
+    assert_eq!(solicit(&lab)? & ROUTER_FLAG, ROUTER_FLAG);
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn status_warns_of_gateway_traffic_while_router_is_off() -> Result<()> {
+    let lab = Lab::build(&pair(""))?;
+    let _servers = serve(&lab)?;
+    let wire = Injector::open(lab.neighbour(), "eth0")?;
+    let warns_after_packet_to = |to: IpAddr| {
+        let (from, cluster) = (mac(addr::NEIGHBOUR_MAC), mac(addr::CLUSTER_MAC));
+        wire.send(&frames::udp_datagram(from, cluster, (addr::NEIGHBOUR4.into(), 4000), (to, 53), b"query"))?;
+        Ok(warns_of(&lab.host(1).status()?, "`router` is off"))
+    };
+    lab.wait_until("the warning", PATIENCE, || warns_after_packet_to(client_v4(1)[0]))?;
+    // Packets for a neighbour come from a stale ARP entry, and do not keep the warning up.
+    lab.wait_until("its end", PATIENCE, || warns_after_packet_to([192, 0, 2, 54].into()).map(|warns| !warns))
+        .map(drop)
+}

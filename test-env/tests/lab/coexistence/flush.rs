@@ -1,0 +1,201 @@
+//! `nft flush ruleset` on one host is harmless to the clients of the others.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
+use onemac_test_env::numbered::{Clients, Load};
+use onemac_test_env::{Chatter, Host, Lab, Plan, Snapshot, addr, neighbour_v4, owned_slices};
+
+use super::support::*;
+
+const LOAD: Load = Load { v4: 30, v6: 30, every: Duration::from_millis(40) };
+/// The beginning of Debian's `/etc/nftables.conf`.
+const RELOAD: &str =
+    "flush ruleset; table inet filter { chain input { type filter hook input priority filter; }; }";
+
+fn wait_rules(lab: &Lab, host: &Host) -> Result<()> {
+    lab.wait_until("the rules", PATIENCE, || {
+        Ok(host.netns().run("nft", &["list", "tables"])?.contains("onemac"))
+    })
+    .map(drop)
+}
+
+/// Runs `disturb` under TCP and UDP traffic. No connection may break, no query may get two replies, and the switch must not
+/// learn the cluster MAC.
+fn ensure_unnoticed(
+    lab: &Lab,
+    connections: &mut [Connection],
+    disturb: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let mut switch = lab.switch().watch(lab.dir())?;
+    let clients = Clients::start(lab.clients(), LOAD)?;
+    let _chatter = Chatter::start(lab.host(1));
+    let is_over = &AtomicBool::new(false);
+    thread::scope(|scope| {
+        let talk = |connection: &mut Connection| {
+            while !is_over.load(Ordering::Relaxed) {
+                connection.transfer(10)?;
+                thread::sleep(Duration::from_millis(20));
+            }
+            connection.transfer(10)
+        };
+        let talkers: Vec<_> = connections.iter_mut().map(|it| scope.spawn(move || talk(it))).collect();
+        let disturbed = disturb().and_then(|()| {
+            let from = Instant::now();
+            lab.wait_until("replies to all clients", PATIENCE, || Ok(clients.all_answered_since(from)))
+        });
+        is_over.store(true, Ordering::Relaxed);
+        talkers.into_iter().try_for_each(|talker| talker.join().expect("a client panicked")).and(disturbed)
+    })?;
+    let results = clients.stop()?;
+    eprintln!("{} queries, {} lost", results.sent(), results.lost());
+    results.ensure_never_twice("around a flush")?;
+    let sightings = switch.sightings(addr::CLUSTER_MAC)?;
+    ensure!(sightings.is_empty(), "the switch learned the cluster MAC: {sightings:?}");
+    Ok(())
+}
+
+fn ensure_reloads_are_harmless(plan: &Plan) -> Result<()> {
+    let lab = Lab::build(plan)?;
+    lab.start_responders()?;
+    let _servers = serve(&lab)?;
+    let host = lab.host(1);
+    let (incarnation, slices) = (host.incarnation()?, owned_slices(&host.status()?)?);
+    ensure_unnoticed(&lab, &mut connect_clients(&lab)?, || {
+        (0..20).try_for_each(|_| {
+            host.netns().run("nft", &[RELOAD])?;
+            thread::sleep(Duration::from_millis(150));
+            wait_rules(&lab, host)
+        })
+    })?;
+    let kept = (host.incarnation()?, owned_slices(&host.status()?)?) == (incarnation, slices);
+    ensure!(kept, "h1 gave its slices up:\n{}", host.agent_log(30));
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn twenty_reloads_reset_no_connection_and_duplicate_no_reply() -> Result<()> {
+    ensure_reloads_are_harmless(&pair(""))
+}
+
+/// Flushes the rules of h1 while its agent cannot restore them, and leaves it so for a while.
+fn ensure_fenced_without_agent(plan: &Plan, signal: Signal) -> Result<Lab> {
+    let lab = Lab::build(plan)?;
+    lab.start_responders()?;
+    let _servers = serve(&lab)?;
+    let mut connections = connect_clients(&lab)?;
+    connections.retain(|connection| connection.host == "h2");
+    match signal {
+        Signal::SIGKILL => lab.host(1).kill_agent(),
+        signal => lab.host(1).signal_agent(signal)?,
+    }
+    ensure_unnoticed(&lab, &mut connections, || {
+        lab.host(1).netns().run("nft", &[RELOAD])?;
+        lab.router().ip("neigh flush all")?;
+        lab.wait_settled().map(drop)
+    })?;
+    Ok(lab)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn flushed_host_with_a_dead_agent_stays_silent() -> Result<()> {
+    let lab = ensure_fenced_without_agent(&pair(""), Signal::SIGKILL)?;
+    lab.host(1).start_agent()?;
+    lab.wait_settled()?;
+    wait_clean(&lab)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn flushed_host_stays_silent_with_a_multicast_cluster_mac() -> Result<()> {
+    ensure_fenced_without_agent(&pair("").link("multicast"), Signal::SIGKILL).map(drop)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn flushed_host_with_a_hung_agent_stays_silent_and_clean_is_refused() -> Result<()> {
+    let lab = ensure_fenced_without_agent(&pair(""), Signal::SIGSTOP)?;
+    let host = lab.host(1);
+    let clean = host.onemac(&["clean"])?;
+    ensure!(clean.code != 0 && clean.stderr.contains("agent"), "{clean:?}");
+    let filters = host.netns().run("tc", &["filter", "show", "dev", "onemac0", "ingress"])?;
+    ensure!(filters.contains("bpf"), "the fence is gone: {filters}");
+    host.signal_agent(Signal::SIGCONT)?;
+    lab.wait_settled()?;
+    ensure_alive(&mut connect_clients(&lab)?)
+}
+
+/// The saved rules give h1 every slice, and carry the token with which its agent renews the lease.
+#[test]
+#[ignore = "needs root"]
+fn loading_a_saved_ruleset_does_not_revive_its_slices() -> Result<()> {
+    let mut plan = pair("");
+    plan.definition.heartbeat = Some("20ms".into());
+    let lab = Lab::build(&plan)?;
+    lab.start_responders()?;
+    let _servers = serve(&lab)?;
+    let host = lab.host(1);
+    command(lab.host(2), "drain")?;
+    lab.wait_settled()?;
+    host.netns().run("nft", &["table inet firewall"])?;
+    let saved = host.dir().join("nftables.conf");
+    std::fs::write(&saved, format!("flush ruleset\n{}", host.netns().run("nft", &["list", "ruleset"])?))?;
+    let lease_ends = Instant::now() + Duration::from_secs(3);
+    command(lab.host(2), "resume")?;
+    lab.wait_settled()?;
+    thread::sleep(lease_ends.saturating_duration_since(Instant::now()));
+    ensure_unnoticed(&lab, &mut connect_clients(&lab)?, || {
+        (0..5).try_for_each(|_| {
+            host.netns().run("nft", &["-f", &saved.display().to_string()])?;
+            thread::sleep(Duration::from_millis(400));
+            Ok(())
+        })
+    })?;
+    ensure!(host.netns().run("nft", &["list", "tables"])?.contains("firewall"), "the firewall is gone");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn second_nic_of_a_flushed_host_answers_no_arp_request_for_the_vip() -> Result<()> {
+    let lab = Lab::build(&pair(""))?;
+    let host = lab.host(1);
+    let bridge = shell(lab.switch().netns(), "ip -brief link show type bridge | cut -d' ' -f1 | head -1")?;
+    lab.switch().netns().ip(&format!(
+        "link add second type veth peer name eth1 netns {}\nlink set second master {} up",
+        host.netns().name(),
+        bridge.trim()
+    ))?;
+    host.netns().ip("link set eth1 up\naddr add 192.0.2.99/24 dev eth1 metric 100")?;
+    lab.wait_until("the link-local address", PATIENCE, || {
+        Ok(host.netns().ip("addr show eth1")?.contains("fe80"))
+    })?;
+    let before = Snapshot::take(host.netns())?;
+    host.start_agent()?;
+    lab.wait_settled()?;
+    host.kill_agent();
+    host.netns().run("nft", &["flush ruleset"])?;
+    lab.neighbour().ip("neigh flush all")?;
+    let (from, vip) = (neighbour_v4(1)[0].to_string(), addr::VIP4.to_string());
+    let ping = lab.neighbour().run("ping", &["-c", "1", "-w", "2", "-I", &from, &vip]);
+    ensure!(ping.is_err(), "the flushed host replies: {}", lab.neighbour().ip("neigh")?);
+    command(host, "clean")?;
+    before.ensure_same(&Snapshot::take(host.netns())?, "after clean")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn removed_tc_filters_are_restored() -> Result<()> {
+    let lab = Lab::build(&pair(""))?;
+    let _servers = serve(&lab)?;
+    let netns = lab.host(1).netns();
+    let filters = || shell(netns, "tc filter show dev onemac0 ingress; tc filter show dev onemac0 egress");
+    let before = filters()?;
+    netns.run("tc", &["qdisc", "del", "dev", "onemac0", "clsact"])?;
+    lab.wait_until("the filters", PATIENCE, || Ok(filters()? == before)).map(drop)
+}

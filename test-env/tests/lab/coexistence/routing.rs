@@ -1,0 +1,154 @@
+//! The host's routing policy stays as it is, and the agent works with any.
+
+use anyhow::{Result, ensure};
+use onemac_test_env::{Host, Lab, Snapshot, addr, client_v4, fetch_tcp, warns_of};
+
+use super::software::{BEHIND_TUNNEL, source_routing, wg_quick};
+use super::support::*;
+
+const CHECKED: &str =
+    "{ name: app, ports: [9000], protocols: [tcp, udp], check: { type: tcp, interval: 200ms } }";
+
+fn rules(host: &Host) -> Result<String> {
+    shell(host.netns(), "ip -details rule; ip -6 -details rule")
+}
+
+fn ensure_reachable(lab: &Lab, host: &Host) -> Result<()> {
+    fetch_tcp(lab.clients(), client_v4(1)[0], (host.v4(), PORT).into(), 1000, PATIENCE).map(drop)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn rule_without_priority_lands_where_it_would_without_onemac() -> Result<()> {
+    let lab = Lab::build(&pair(""))?;
+    let (host, reference) = (lab.host(1), lab.host(2));
+    source_routing(reference)?;
+    let expected = rules(reference)?;
+    let _servers = serve(&lab)?;
+    source_routing(host)?;
+    assert_eq!(rules(host)?, expected);
+    host.stop_agent()?;
+    host.start_agent()?;
+    lab.wait_settled()?;
+    ensure_reachable(&lab, host)?;
+    ensure_drain_is_harmless(&lab)?;
+    host.kill_agent();
+    command(host, "clean")?;
+    assert_eq!(rules(host)?, expected);
+    ensure_reachable(&lab, host)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn wg_quick_with_a_default_route_starts_after_the_agent() -> Result<()> {
+    let lab = Lab::build(&pair(CHECKED))?;
+    let _servers = serve(&lab)?;
+    let _tunnels = wg_quick(&lab, lab.hosts())?;
+    for host in lab.hosts() {
+        ensure_reachable(&lab, host)?;
+        host.netns().run("ping", &["-c", "1", "-w", "20", BEHIND_TUNNEL])?;
+    }
+    ensure_drain_is_harmless(&lab)?;
+    wait_clean(&lab)
+}
+
+/// VRF guides move the `local` rule behind that of the VRFs.
+#[test]
+#[ignore = "needs root"]
+fn local_rule_may_be_moved() -> Result<()> {
+    let lab = Lab::build(&pair(CHECKED))?;
+    let _servers = serve(&lab)?;
+    for host in lab.hosts() {
+        shell(
+            host.netns(),
+            "for v in -4 -6; do ip $v rule add pref 32765 table local; ip $v rule del pref 0; done",
+        )?;
+        ensure!(!rules(host)?.lines().any(|rule| rule.starts_with("0:")), "{}", rules(host)?);
+    }
+    ensure_drain_is_harmless(&lab)?;
+    wait_clean(&lab)
+}
+
+/// Recreates what a killed agent of 0.2.0 leaves after a restart: its rules and routes, and a rule of the host's before `local`.
+#[test]
+#[ignore = "needs root"]
+fn routing_policy_of_release_0_2_0_is_undone() -> Result<()> {
+    let lab = Lab::build(&pair(CHECKED))?;
+    let host = lab.host(1);
+    source_routing(host)?;
+    let (before, rules_before) = (Snapshot::take(host.netns())?, rules(host)?);
+    let leave_old_state = || {
+        let versions = [("-4", VIPS[0], "192.0.2.0/24"), ("-6", VIPS[1], "2001:db8:0:1::/64")];
+        versions.into_iter().try_for_each(|(version, vip, lan)| {
+            let script = format!(
+                "ip {version} rule del from {lan} lookup 100
+                 ip {version} rule add pref 0 from {lan} lookup 100
+                 ip {version} rule add pref 0 fwmark 0x68657265 lookup 7948 protocol kernel
+                 ip {version} rule add pref 0 iif lo lookup 7947 protocol kernel
+                 ip {version} rule del pref 0 lookup local
+                 ip {version} rule add pref 0 lookup local protocol kernel
+                 ip route add {vip} dev eth0 table 7947 proto kernel
+                 ip route add local {vip} dev eth0 table 7948 proto kernel
+                 ip neigh replace {vip} lladdr {} dev eth0",
+                addr::CLUSTER_MAC
+            );
+            shell(host.netns(), &script).map(drop)
+        })
+    };
+    leave_old_state()?;
+    command(host, "clean")?;
+    before.ensure_same(&Snapshot::take(host.netns())?, "after clean")?;
+
+    leave_old_state()?;
+    let _servers = serve(&lab)?;
+    assert_eq!(rules(host)?, rules_before);
+    assert_eq!(host.netns().ip("neigh show nud permanent")?, "");
+    ensure_reachable(&lab, host)?;
+    ensure_drain_is_harmless(&lab)?;
+    host.stop_agent()?;
+    before.ensure_same(&Snapshot::take(host.netns())?, "after the agent has stopped")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn strict_rp_filter_is_reported_only_if_it_drops_clients() -> Result<()> {
+    let lab = Lab::build(&pair(""))?;
+    let host = lab.host(1);
+    source_routing(host)?;
+    host.netns().sysctl(&[("net.ipv4.conf.eth0.rp_filter", "1"), ("net.ipv4.conf.all.rp_filter", "1")])?;
+    host.netns().ip("link add uplink type veth peer name far\nlink set uplink up\nlink set far up\n\
+         addr add 10.5.0.2/24 dev uplink\nroute replace default via 10.5.0.1")?;
+    let doctor = host.onemac(&["doctor", &host.definition_path().display().to_string(), "--host", "h1"])?;
+    ensure!(doctor.code == 0, "{}", doctor.stdout);
+    let _servers = serve(&lab)?;
+    ensure_drain_is_harmless(&lab)?;
+    wait_clean(&lab)?;
+
+    // Without the rule the main table applies. The route to the clients is still right, so nothing is lost.
+    host.netns().ip(&format!(
+        "route add 198.18.0.0/22 via {}\nroute flush table 100\nrule del lookup 100",
+        addr::ROUTER4
+    ))?;
+    ensure_alive(&mut connect_clients(&lab)?)?;
+    wait_clean(&lab)?;
+
+    host.netns().ip("route del 198.18.0.0/22")?;
+    lab.wait_until("the warning", PATIENCE, || Ok(warns_of(&host.status()?, "rp_filter"))).map(drop)
+}
+
+/// A VIP is a local address, so a reply from another host fails any strict check of its source.
+#[test]
+#[ignore = "needs root"]
+fn local_clients_get_replies_behind_a_reverse_path_rule() -> Result<()> {
+    let lab = Lab::build(&pair(""))?;
+    let firewall = "table inet strict { chain prerouting { type filter hook prerouting priority raw;
+        icmpv6 type { nd-router-advert, nd-neighbor-solicit } accept; fib saddr . mark . iif oif missing drop; }; }";
+    lab.host(1).netns().run("nft", &[firewall])?;
+    let _servers = serve(&lab)?;
+    ensure_drain_is_harmless(&lab)?;
+    command(lab.host(1), "drain")?;
+    lab.wait_settled()?;
+    VIPS.iter().try_for_each(|vip| {
+        lab.host(1).netns().run("ping", &["-c", "1", "-w", "20", &vip.to_string()]).map(drop)
+    })
+}
