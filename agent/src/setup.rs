@@ -148,7 +148,7 @@ pub fn wanted(definition: &Definition, host: &Host, secrets: &Secrets) -> Wanted
         second_mask: true,
         cluster_mac: definition.mac.octets().into(),
         vips: definition.vips.clone(),
-        prefixes: Default::default(),
+        prefixes: definition.vip_prefixes.clone(),
         router: definition.router,
         slices: definition.slices,
         seed: secrets.hash_seed(),

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use nix::ifaddrs::getifaddrs;
 use onemac_definition::is_agents_device;
 
-/// Mark of sockets whose packets for a shared address stay on this host, whoever serves.
+/// Priority (`SO_PRIORITY`) of sockets whose packets for a VIP stay on this host, whichever host serves.
 pub const HERE: u32 = u32::from_be_bytes(*b"here");
 /// Group with the same effect, for commands. No distribution gives this number away.
 pub const GROUP: u32 = 61_053;

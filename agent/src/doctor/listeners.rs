@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use onemac_definition::{Definition, Host, Mode, Protocol};
 
+use super::dnsmasq;
 use super::process::{self, Owner};
 use crate::kernel::sysctl;
 use crate::messages::Warning;
@@ -17,6 +18,7 @@ use crate::setup;
 
 /// UDP ports whose clients expect no answer or use broadcast: DHCP, NetBIOS, SNMP traps, syslog, flows, metrics.
 const ONE_WAY: [u16; 9] = [67, 68, 137, 138, 162, 514, 2055, 6343, 8125];
+const DNS: u16 = 53;
 /// First port that the kernel gives to sockets without a chosen one. In service `default`, ports from here on are not servers'.
 const EPHEMERAL: u16 = 32_768;
 /// Pause that a session by UDP must survive, in seconds: tunnels send keep-alives every 10 to 30 s, and one may be lost.
@@ -42,7 +44,12 @@ impl Listener {
 /// Returns a warning for each fault of this host's servers. `agent` is a process in their network namespace; none: this one.
 pub fn check(definition: &Definition, host: &Host, agent: Option<u32>) -> Vec<Warning> {
     let owners = |inodes: &BTreeSet<u64>| process::owners(inodes);
-    judge(definition, host, &read(agent), &owners)
+    let listeners = read(agent);
+    let of_dns: BTreeSet<u64> = listeners.iter().filter(|it| it.port == DNS).map(|it| it.inode).collect();
+    let dns_servers = if of_dns.is_empty() { BTreeMap::new() } else { owners(&of_dns) };
+    let by_interface =
+        dns_servers.values().find_map(|owner| dnsmasq::check(owner, &host.interface, &definition.vips));
+    by_interface.into_iter().chain(judge(definition, host, &listeners, &owners)).collect()
 }
 
 /// Returns the UDP ports of servers that take datagrams for a shared address, where no service names the port.
@@ -245,7 +252,7 @@ mod tests {
             })
             .collect();
         let owners = |inodes: &BTreeSet<u64>| {
-            let owner = Owner { program: "openvpn".into(), learns_address: Some(learns) };
+            let owner = Owner { pid: 1, program: "openvpn".into(), learns_address: Some(learns) };
             inodes.iter().map(|inode| (*inode, owner.clone())).collect()
         };
         let said = judge(&definition, &definition.hosts[0], &listeners, &owners);

@@ -5,6 +5,7 @@
 
 mod cluster;
 mod definition;
+mod dnsmasq;
 mod firewall;
 mod listeners;
 mod machine;

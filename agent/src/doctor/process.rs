@@ -10,6 +10,7 @@ use nix::libc;
 /// Process that has a socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owner {
+    pub pid: i32,
     /// Name of the program.
     pub program: String,
     /// Whether the kernel tells the process the destination of each datagram; `None` if that cannot be found out.
@@ -35,7 +36,7 @@ pub fn owners(inodes: &BTreeSet<u64>) -> BTreeMap<u64, Owner> {
             let program =
                 fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default().trim().to_owned();
             let learns_address = number.and_then(|number| learns_address(pid, number));
-            owners.insert(inode, Owner { program, learns_address });
+            owners.insert(inode, Owner { pid, program, learns_address });
             if owners.len() == inodes.len() {
                 return owners;
             }

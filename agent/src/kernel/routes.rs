@@ -15,12 +15,15 @@ use netlink_packet_route::route::{
     RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
 };
 use nix::errno::Errno;
+use onemac_rules::{CHECKS_GROUP, HERE};
 use rtnetlink::packet_core::NLM_F_CREATE;
 
 use super::link::{Links, ServiceDevice};
 use super::rtnl::{self, attribute, family, netlink_failure};
 use crate::failure::Result;
 use crate::instance::names;
+
+const _: () = assert!(HERE == onemac_checks::HERE && CHECKS_GROUP == onemac_checks::GROUP);
 
 /// Identifies the agent's routes: `ip route show table all proto 147`.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(147);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::frames::{self, Injector, mac};
-use onemac_test_env::{Capture, Lab, Snapshot, addr, client_v4, warns_of};
+use onemac_test_env::{Capture, Host, Lab, Process, Snapshot, addr, client_v4, warns_of};
 use onemac_testkit::frames::{ethernet_ip, icmp_packet};
 
 use super::support::*;
@@ -86,6 +86,63 @@ fn advertisements_of_a_router_have_the_router_flag() -> Result<()> {
     let _servers = serve(&lab)?;
     assert_eq!(solicit(&lab)? & ROUTER_FLAG, ROUTER_FLAG);
     Ok(())
+}
+
+/// The hosts have no other address in the subnet, and their router does not know it.
+#[test]
+#[ignore = "needs root"]
+fn vip_with_a_prefix_length_serves_its_subnet() -> Result<()> {
+    let vips: [IpAddr; 2] = ["10.9.0.1".parse()?, "2001:db8:9::1".parse()?];
+    let mut plan = pair("");
+    plan.definition.vips = vips.into();
+    let lab = Lab::build(&plan)?;
+    for host in lab.hosts() {
+        let text = lab.definition().to_string().replace("10.9.0.1", "10.9.0.1/24").replace("9::1", "9::1/64");
+        std::fs::write(host.definition_path(), text)?;
+    }
+    lab.neighbour().ip("addr add 10.9.0.50/24 dev eth0\naddr add 2001:db8:9::50/64 dev eth0 nodad")?;
+    let before = Snapshot::take(lab.host(1).netns())?;
+    let _servers = serve(&lab)?;
+    // Each host serves the client once.
+    for host in lab.hosts() {
+        command(host, "drain")?;
+        lab.wait_settled()?;
+        for vip in vips {
+            Connection::open(lab.neighbour(), any_source(vip), (vip, PORT).into())?.transfer(10_000)?;
+        }
+        command(host, "resume")?;
+        lab.wait_settled()?;
+    }
+    lab.host(1).kill_agent();
+    command(lab.host(1), "clean")?;
+    before.ensure_same(&Snapshot::take(lab.host(1).netns())?, "after clean")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn doctor_names_the_interface_that_dnsmasq_needs() -> Result<()> {
+    let check = "{ type: dns, query: printer.example.org, interval: 1s }";
+    let lab =
+        Lab::build(&pair(&format!("{{ name: dns, ports: [53], protocols: [udp, tcp], check: {check} }}")))?;
+    let start = |host: &Host, interfaces: &str| {
+        let config = host.dir().join("dnsmasq.conf");
+        std::fs::write(
+            &config,
+            format!("no-resolv\nhost-record=printer.example.org,192.0.2.60\n{interfaces}\n"),
+        )?;
+        let mut dnsmasq = host.netns().command("dnsmasq");
+        dnsmasq.args(["--keep-in-foreground", "--pid-file=", "-C"]).arg(config);
+        Process::start(dnsmasq, "dnsmasq", &host.dir().join("dnsmasq.log"), false)
+    };
+    let is_named = |host: &Host| Ok(host.onemac(&["doctor"])?.stdout.contains("interface=onemac0"));
+    let _right = start(lab.host(2), "interface=eth0\ninterface=onemac0")?;
+    let wrong = start(lab.host(1), "interface=eth0")?;
+    lab.start_agents()?;
+    lab.wait_until("the advice", PATIENCE, || is_named(lab.host(1)))?;
+    ensure!(!is_named(lab.host(2))?, "h2 has the interface already");
+    drop(wrong);
+    let _fixed = start(lab.host(1), "bind-dynamic\ninterface=eth0\ninterface=onemac0")?;
+    wait_clean(&lab)
 }
 
 #[test]

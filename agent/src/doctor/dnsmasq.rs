@@ -1,0 +1,147 @@
+//! Finds a dnsmasq that is restricted to the service interface. It then rejects TCP connections to a VIP, because that address
+//! belongs to the macvlan interface, and with `bind-dynamic` it ignores UDP too. Its sockets do not show the restriction, so
+//! its configuration is read.
+
+use std::fs;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use super::process::Owner;
+use crate::instance::names;
+use crate::messages::Warning;
+
+/// Programs that are or contain dnsmasq, and the files that they read unless told otherwise.
+const PROGRAMS: [(&str, &[&str]); 2] =
+    [("dnsmasq", &["/etc/dnsmasq.conf"]), ("pihole-FTL", &["/etc/pihole/dnsmasq.conf", "/etc/dnsmasq.conf"])];
+/// The short forms of the options that matter here.
+const SHORT: [(&str, &str); 4] =
+    [("-i", "interface"), ("-a", "listen-address"), ("-C", "conf-file"), ("-7", "conf-dir")];
+/// Files may include each other in a loop.
+const FILES_MAX: usize = 256;
+
+/// An option's long name, and its value.
+type Setting = (String, String);
+
+/// Returns a warning if this process is a dnsmasq that listens on the service interface but not on the VIPs.
+pub fn check(owner: &Owner, interface: &str, vips: &[IpAddr]) -> Option<Warning> {
+    let (program, default_files) = PROGRAMS.into_iter().find(|(name, _)| *name == owner.program)?;
+    let process = PathBuf::from(format!("/proc/{}", owner.pid));
+    let mut settings = of_command_line(&fs::read_to_string(process.join("cmdline")).ok()?);
+    if values(&settings, "conf-file").next().is_none() {
+        settings.extend(default_files.iter().map(|file| ("conf-file".into(), (*file).into())));
+    }
+    read_included(&mut settings, &process.join("root"));
+    let macvlan = &names().shared;
+    misses_vips(&settings, interface, macvlan, vips).then(|| {
+        Warning::new(
+            format!(
+                "{program} is restricted to interface {interface}, but the VIPs are on {macvlan}, so it rejects TCP queries to \
+                 them, and with `bind-dynamic` or `bind-interfaces` UDP queries too"
+            ),
+            format!("add `interface={macvlan}` to the configuration of dnsmasq, keep `interface={interface}`, and restart it"),
+        )
+    })
+}
+
+fn misses_vips(settings: &[Setting], interface: &str, macvlan: &str, vips: &[IpAddr]) -> bool {
+    let listens_on = |name: &str| {
+        values(settings, "interface")
+            .any(|it| it.strip_suffix('*').map_or(it == name, |start| name.starts_with(start)))
+    };
+    let is_listed = |vip: &IpAddr| values(settings, "listen-address").any(|it| it.parse() == Ok(*vip));
+    listens_on(interface) && !listens_on(macvlan) && !vips.iter().all(is_listed)
+}
+
+fn values<'a>(settings: &'a [Setting], name: &'a str) -> impl Iterator<Item = &'a str> {
+    settings.iter().filter(move |(key, _)| key == name).flat_map(|(_, value)| value.split(',')).map(str::trim)
+}
+
+fn of_command_line(command_line: &str) -> Vec<Setting> {
+    let (mut words, mut settings) = (command_line.split('\0'), Vec::new());
+    while let Some(word) = words.next() {
+        for (short, long) in SHORT {
+            let value = match word.strip_prefix("--") {
+                Some(rest) if rest == long => words.next(),
+                Some(rest) => rest.strip_prefix(long).and_then(|rest| rest.strip_prefix('=')),
+                None if word == short => words.next(),
+                None => word.strip_prefix(short),
+            };
+            settings.extend(value.map(|value| (long.to_owned(), value.to_owned())));
+        }
+    }
+    settings
+}
+
+fn of_file(text: &str) -> impl Iterator<Item = Setting> {
+    let settings = text.lines().filter_map(|line| line.split('#').next()?.split_once('='));
+    settings.map(|(key, value)| (key.trim().to_owned(), value.trim().to_owned()))
+}
+
+/// Appends the settings of the files that these include. `root` is the root directory of the process.
+fn read_included(settings: &mut Vec<Setting>, root: &Path) {
+    let (mut next, mut files_left) = (0, FILES_MAX);
+    while let Some((key, value)) = settings.get(next).cloned() {
+        next += 1;
+        let mut parts = value.split(',');
+        let path = root.join(parts.next().unwrap_or_default().trim_start_matches('/'));
+        let files = match key.as_str() {
+            "conf-file" => vec![path],
+            "conf-dir" => files_of(&path, &parts.collect::<Vec<_>>()),
+            _ => continue,
+        };
+        for file in files.into_iter().filter(|file| file.is_file()).take(files_left) {
+            files_left -= 1;
+            settings.extend(of_file(&fs::read_to_string(file).unwrap_or_default()));
+        }
+    }
+}
+
+/// Lists the files of a `conf-dir`. An ending with `*` selects files, and one without excludes them.
+fn files_of(directory: &Path, endings: &[&str]) -> Vec<PathBuf> {
+    let selected: Vec<&str> = endings.iter().filter_map(|ending| ending.strip_prefix('*')).collect();
+    let is_read = |name: &str| {
+        let has = |ending: &&str| name.ends_with(ending);
+        !name.starts_with('.')
+            && !name.ends_with('~')
+            && !endings.iter().any(has)
+            && (selected.is_empty() || selected.iter().any(has))
+    };
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.filter(|entry| is_read(&entry.file_name().to_string_lossy())).map(|entry| entry.path()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn misses(command_line: &str, files: &[(&str, &str)]) -> bool {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("d")).unwrap();
+        files.iter().for_each(|(name, text)| fs::write(root.path().join(name), text).unwrap());
+        let mut settings = of_command_line(&command_line.replace(' ', "\0"));
+        read_included(&mut settings, root.path());
+        misses_vips(&settings, "eth0", "onemac0", &["192.0.2.53".parse().unwrap()])
+    }
+
+    #[test]
+    fn restriction_on_the_command_line() {
+        for restricted in ["--interface=eth0", "--interface eth0", "-i eth0", "-ieth*", "-i lo,eth0"] {
+            assert!(misses(restricted, &[]), "{restricted}");
+        }
+        for fine in ["", "-i virbr0", "-i eth0 -i onemac0", "-i eth0,onemac*", "-i eth0 -a 192.0.2.53"] {
+            assert!(!misses(fine, &[]), "{fine}");
+        }
+    }
+
+    #[test]
+    fn restriction_in_included_files() {
+        let main = ("main", "conf-file=/main\n#interface=onemac0\nconf-dir=/d,.old\n");
+        assert!(misses(
+            "-7 /d,.old",
+            &[("d/lan", "interface = eth0 # LAN"), ("d/vip.old", "interface=onemac0")]
+        ));
+        assert!(misses("-C /main", &[main, ("d/lan", "interface=eth0")]));
+        assert!(!misses("-C /main", &[main, ("d/lan", "interface=eth0"), ("d/vip", "interface=onemac0")]));
+        assert!(!misses("-7 /d,*.conf", &[("d/lan", "interface=eth0")]));
+    }
+}
