@@ -32,7 +32,7 @@ pub fn load_definition(file: &Path) -> Result<Definition> {
 /// Reads and validates a definition for `check`, which also accepts keys that no agent supports yet, and reports them.
 pub fn read_definition(file: &Path) -> Result<Definition> {
     let bytes = read_at_most(file, DEFINITION_MAX)
-        .map_err(|e| usage!("cannot read the cluster definition {}: {e}", file.display()))?;
+        .map_err(|e| usage!("cannot read the config file {}: {e}", file.display()))?;
     let name = file.display().to_string();
     let text = onemac_definition::decode(&name, bytes).map_err(|e| Failure::File(e.to_string()))?;
     let definition = onemac_definition::parse(&name, &text).map_err(|e| Failure::File(e.to_string()))?;
@@ -50,7 +50,10 @@ fn read_at_most(file: &Path, max: u64) -> io::Result<Vec<u8>> {
         _ => file.take(max + 1).read_to_end(&mut bytes)? as u64,
     };
     match len > max {
-        true => Err(io::Error::other(format!("it has more than {} MiB: is it the right file?", max >> 20))),
+        true => Err(io::Error::other(format!(
+            "it is larger than {} MiB; check that it is the right file",
+            max >> 20
+        ))),
         false => Ok(bytes),
     }
 }
@@ -130,7 +133,8 @@ pub fn needs_port(
 ) -> std::result::Result<(), String> {
     match affinity(definition, service) {
         Affinity::ClientPort if port.is_none() => Err(format!(
-            "{service} goes by the client's address and port (`affinity: client-port`); say which with --port"
+            "service {service} has `affinity: client-port`, so the owner depends on the client's port; give \
+             it with --port"
         )),
         _ => Ok(()),
     }
@@ -263,7 +267,7 @@ mod tests {
         let whole = read_at_most(&path, 3).unwrap();
         let longer = read_at_most(&path, 2).is_err();
         std::fs::remove_file(&path).unwrap();
-        assert!(refused.contains("more than 16 MiB"), "{refused}");
+        assert!(refused.contains("larger than 16 MiB"), "{refused}");
         assert!(whole == [0; 3] && longer);
     }
 
@@ -311,6 +315,7 @@ mod tests {
             ("## `hosts`", "gossip", "192.0.2.11", "192.0.2.13"),
             ("## `hosts`", "interface", "interface: eth0", "interface: eth2"),
             ("## `hosts`", "weight", "interface: eth0", "interface: eth0, weight: 2"),
+            ("## `hosts`", "accept_apply", "interface: eth0", "interface: eth0, accept_apply: false"),
             ("## `services`", "name", "name: web", "name: www"),
             ("## `services`", "ports", "ports: [80]", "ports: [80, 81]"),
             ("## `services`", "protocols", "ports: [80]", "ports: [80], protocols: [udp]"),

@@ -59,13 +59,13 @@ pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tra
             "timestamp",
             1,
             &[1],
-            "an operator who waits for connections to end is told how old they are",
+            "lets `drain --wait` show the age of the remaining connections",
         ));
         table.push(of_conntrack(
             "tcp_timeout_close_wait",
             600,
             &[600],
-            "a client that has ended its half of a connection may wait long for the answer, also when its slice moves",
+            "a half-closed connection may wait a long time for its reply, also while its slice moves",
         ));
     }
     if has_v4 {
@@ -76,8 +76,7 @@ pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tra
             1,
             // Not 3: it answers for addresses of other devices unless they have scope host.
             &[1, 2, 8],
-            "the service device must not answer for a shared address with its own MAC: answer only for \
-             addresses of the device that was asked",
+            "the service interface must not answer ARP requests for a VIP with its own MAC address",
         ));
         table.push(Sysctl {
             combined_with: None,
@@ -88,9 +87,8 @@ pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tra
                 "arp_announce",
                 2,
                 &[2],
-                "a reply from a shared address must not make any device ask for its router in the shared \
-                 address's name: the router would learn that device's MAC for it, or, since the rules drop such \
-                 questions, there would be no answer",
+                "ARP requests must not have a VIP as their sender, or the router would learn the wrong MAC \
+                 address for it",
             )
         });
     }
@@ -102,8 +100,8 @@ pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tra
         1,
         // Not 2: a /32 has no neighbours in its subnet, so no question would be answered.
         &[1],
-        "the shared device sees every broadcast too: it must not answer for the host's own addresses with \
-         the shared MAC",
+        "the macvlan interface must not answer ARP requests for the host's own addresses with the cluster \
+         MAC",
     ));
     table.push(combined(
         V4,
@@ -111,7 +109,8 @@ pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tra
         "arp_filter",
         0,
         &[0],
-        "replies leave by the service device, so with the filter the shared device would answer nobody",
+        "routes use the service interface, so the filter would stop the macvlan interface from answering \
+         ARP requests",
     ));
     table.push(combined(
         V4,
@@ -119,7 +118,7 @@ pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tra
         "proxy_arp",
         0,
         &[0],
-        "on a host that is an ARP proxy the shared device would answer for everybody, with the shared MAC",
+        "the macvlan interface must not answer proxy ARP with the cluster MAC",
     ));
     table.push(Sysctl {
         // The kernel asks only the device that a packet came in by.
@@ -130,8 +129,8 @@ pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tra
             "forwarding",
             0,
             &[0],
-            "should the rules be gone (nft flush ruleset), hosts that are routers must still not forward \
-             what was flooded to all of them",
+            "while the nftables rules are flushed, the host must not forward packets that were flooded to \
+             all hosts",
         )
     });
     if has_v4 {
@@ -141,8 +140,8 @@ pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tra
             "rp_filter",
             2,
             &[2],
-            "questions come in by the shared device, and the routes back are by the service device: after the \
-             strict check no ARP request would be answered; 2 overrides a strict setting for all devices",
+            "ARP requests arrive on the macvlan interface while routes use the service interface, so strict \
+             filtering would drop them",
         ));
     }
     if !has_v6 {
@@ -150,36 +149,31 @@ pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tra
             shared_device,
             "disable_ipv6",
             1,
-            "without a shared IPv6 address the device has nothing to say in IPv6: no link-local address, no \
-             multicast listener reports",
+            "without an IPv6 VIP, the interface needs no link-local address and no multicast listener \
+             reports",
         );
         // A kernel without IPv6 (`ipv6.disable=1`) does not have it.
         table.push(Sysctl { optional: true, ..silent });
         return table;
     }
     let v6 = [
-        ("disable_ipv6", 0, "where new devices start without IPv6, the shared address could not be set"),
+        ("disable_ipv6", 0, "the IPv6 VIP cannot be added if new interfaces start with IPv6 disabled"),
         (
             "addr_gen_mode",
             1,
-            "all hosts have the same MAC, so all would make the same link-local address and find each other \
-             out as duplicates",
+            "all hosts have the same MAC address, so they would all generate the same link-local address",
         ),
+        ("accept_ra", 0, "the interface must not get addresses or routes from router advertisements"),
         (
-            "accept_ra",
+            "accept_dad",
             0,
-            "the same for addresses from router advertisements; and a route by this device is never right",
+            "all hosts have the same addresses on purpose, so duplicate address detection must be off",
         ),
-        ("accept_dad", 0, "all hosts hold the same addresses on purpose: no duplicate is to be detected"),
-        (
-            "dad_transmits",
-            0,
-            "the same where conf/all/accept_dad demands detection: with no probes to send it ends at once",
-        ),
+        ("dad_transmits", 0, "ends duplicate address detection at once if conf/all/accept_dad enforces it"),
         (
             "forwarding",
             0,
-            "advertisements for a shared address must not call it a router on some hosts and not on others",
+            "neighbour advertisements for a VIP must not carry the Router flag unless `router` is on",
         ),
     ];
     for (name, value, reason) in v6 {
@@ -252,7 +246,7 @@ pub fn forwarding<'a>(devices: impl IntoIterator<Item = &'a str>, has_v4: bool, 
                     "forwarding",
                     1,
                     &[1],
-                    "clients' packets go on to real servers, and the servers' answers back to the clients",
+                    "the host forwards packets between clients and real servers",
                 )
             });
         }
@@ -261,7 +255,13 @@ pub fn forwarding<'a>(devices: impl IntoIterator<Item = &'a str>, has_v4: bool, 
                 // Before Linux 6.17 there is one setting for all devices, which changes what the host does with router
                 // advertisements: that one is the operator's.
                 optional: true,
-                ..single(device, "force_forwarding", 1, "the same for IPv6, without making the host a router")
+                ..single(
+                    device,
+                    "force_forwarding",
+                    1,
+                    "the host forwards IPv6 packets between clients and real servers without becoming a \
+                     router",
+                )
             });
         }
     }

@@ -9,33 +9,40 @@ pub fn check(report: &mut Report, status: &Status) {
     if program.version == version_text() {
         report.good(
             format!(
-                "the agent answers: host {} of cluster {}, {}",
+                "the agent is running: host {} of cluster {}, {}",
                 status.host, status.cluster, status.state
             ),
-            "it renews the lease by which the kernel accepts clients",
+            "the agent renews the lease that lets the kernel accept VIP traffic",
         );
     } else {
         report.note(
-            format!("the agent is version {}, this program is {}", program.version, version_text()),
-            "an upgrade has replaced the program, and the agent still runs the former one",
-            "onemac restart",
+            format!(
+                "the agent runs version {}, but this binary is version {}",
+                program.version,
+                version_text()
+            ),
+            "the binary was replaced after the agent started",
+            "run `onemac restart`",
         );
     }
     // The agent's warnings explain what the lines below lack.
     for trouble in troubles(status) {
         let what = trouble.what.join("; ");
-        report.bad(what, "the agent reports it, and so does `onemac status`", trouble.remedy);
+        report.bad(what, "reported by the agent; `onemac status` shows it too", trouble.remedy);
     }
     for note in &status.notes {
-        report.note(&*note.what, "the agent reports it", &*note.advice);
+        report.note(&*note.what, "reported by the agent", &*note.advice);
     }
     if status.view.agreed {
-        report.good("the hosts agree on who is alive", "a host takes over slices only by agreement");
+        report.good(
+            "the hosts agree on which of them are up",
+            "a host takes over slices only after all hosts agree",
+        );
     }
     if status.lease_ms > 0 {
         report.good(
-            format!("the kernel's lease runs for {} ms more", status.lease_ms),
-            "the kernel accepts clients only as long as the agent renews it",
+            format!("the lease in the kernel is valid for another {} ms", status.lease_ms),
+            "the kernel accepts VIP traffic only while the agent renews the lease",
         );
     }
     let heard: Vec<String> = status
@@ -47,12 +54,12 @@ pub fn check(report: &mut Report, status: &Status) {
     if !heard.is_empty() {
         report.good(
             format!(
-                "{} of {} other hosts are heard: {}",
+                "heartbeats arrive from {} of {} other hosts: {}",
                 heard.len(),
                 status.hosts.len() - 1,
                 heard.join(", ")
             ),
-            "a host that is silent for longer than its lease counts as gone",
+            "a host that sends no heartbeat for longer than its lease is considered down",
         );
     }
 }

@@ -33,9 +33,9 @@ pub async fn of_agent(report: &mut Report, status: &Status) {
             site.check(report).await;
         }
         Err(error) => report.bad(
-            format!("the agent could not start again with {}", file.display()),
+            format!("the agent could not restart with {}", file.display()),
             error.to_string(),
-            format!("correct the file, then `onemac check {}` and `onemac reload`", file.display()),
+            format!("correct the file, then run `onemac check {}` and `onemac reload`", file.display()),
         ),
     }
 }
@@ -47,7 +47,7 @@ impl Site<'_> {
         let links = match Links::open() {
             Ok(links) => links,
             Err(error) => {
-                return report.bad("the devices cannot be listed", error.to_string(), "run it as root");
+                return report.bad("the interfaces cannot be listed", error.to_string(), "this needs root");
             }
         };
         self.check_gossip(report, &links).await;
@@ -60,17 +60,20 @@ impl Site<'_> {
             Ok(Some(service)) => self.check_device(report, &links, &service).await,
             Ok(None) => {}
             Err(error) => report.bad(
-                format!("{} cannot be the service device", self.host.interface),
+                format!("{} cannot be used as the service interface", self.host.interface),
                 error.to_string(),
-                format!("correct `interface` of {} in the definition, or the device", self.host.name),
+                format!(
+                    "correct `interface` of host {} in the config file, or fix the interface",
+                    self.host.name
+                ),
             ),
         }
         for warning in super::servers(self.definition, self.host, self.agent.map(|agent| agent.program.pid)) {
-            report.note(warning.what, "clients of the shared addresses notice it", warning.advice);
+            report.note(warning.what, "this affects clients of the VIPs", warning.advice);
         }
         // A running agent reports these itself.
         for note in self.definition.notes().into_iter().filter(|_| self.agent.is_none()) {
-            report.note(note.what, "by the definition", note.advice);
+            report.note(note.what, "this follows from the config file", note.advice);
         }
     }
 
@@ -80,11 +83,12 @@ impl Site<'_> {
         let by_ipvs = |b: &&Backends| b.forwarded_by() == Engine::Ipvs;
         let Some(backends) = services.filter_map(|s| s.backends.as_ref()).find(by_ipvs) else { return };
         match Ipvs::open() {
-            Ok(_) => report.good("the kernel has IPVS", "real servers are reached by it"),
+            Ok(_) => report.good("the kernel supports IPVS", "IPVS forwards traffic to the real servers"),
             Err(error) => report.bad(
-                format!("the kernel has no IPVS, and {} needs it", engine::of(backends)),
+                format!("the kernel does not support IPVS, which {} needs", engine::of(backends)),
                 error.to_string(),
-                "install the distribution's usual kernel (`modprobe ip_vs`), or take another `scheduler` and `engine: nft`",
+                "run `modprobe ip_vs` or install the distribution's standard kernel, or use `engine: nft` \
+                 with a `scheduler` that it supports",
             ),
         }
     }
@@ -93,8 +97,8 @@ impl Site<'_> {
         let path = setup::secret_path(self.file, self.definition);
         match Secrets::load(&path) {
             Ok(_) => report.good(
-                format!("the secret {} is good, and only its owner can read it", path.display()),
-                "whoever knows it can take clients away",
+                format!("the secret file {} is valid, and only its owner can read it", path.display()),
+                "anyone who knows the secret can join the cluster and take over clients",
             ),
             Err(error) if is_forbidden(&path) => {
                 report.note("the secret was not checked", error.to_string(), "run `onemac doctor` as root");
@@ -102,85 +106,89 @@ impl Site<'_> {
             Err(error) => report.bad(
                 "the secret cannot be used",
                 error.to_string(),
-                format!("put the cluster's secret into {}, with mode 0600", path.display()),
+                format!("copy the cluster's secret to {}, with mode 0600", path.display()),
             ),
         }
     }
 
     async fn check_gossip(&self, report: &mut Report, links: &Links) {
         let gossip = self.host.gossip;
-        let why = "the other hosts send their reports there";
+        let why = "the other hosts send their heartbeats to this address";
         if !matches!(links.holder(gossip.ip()).await, Ok(Some(_)) | Err(_)) {
             return report.bad(
-                format!("this machine has no address {}", gossip.ip()),
-                format!("{} is to gossip at {gossip}, by the definition", self.host.name),
-                "add the address, or correct `gossip`; if this machine is another host, say --host",
+                format!("this host does not have the address {}", gossip.ip()),
+                format!("the config file gives host {} the gossip address {gossip}", self.host.name),
+                "add the address or correct `gossip`; if this is a different host, name it with --host",
             );
         }
         match UdpSocket::bind(gossip) {
             // If the shared device exists, an agent runs and has the port.
             Err(error) if self.agent.is_none() && !links.exists(&names().shared).await.unwrap_or(false) => {
                 report.bad(
-                    format!("an agent cannot listen for gossip at {gossip}"),
+                    format!("the agent cannot listen for gossip on {gossip}"),
                     error.to_string(),
-                    format!("find who has the port: ss -ulpn 'sport = :{}'", gossip.port()),
+                    format!(
+                        "find the process that uses the port with `ss -ulpn 'sport = :{}'`",
+                        gossip.port()
+                    ),
                 );
             }
-            _ => report.good(format!("{gossip} is there for gossip"), why),
+            _ => report.good(format!("the gossip address {gossip} is available"), why),
         }
     }
 
     async fn check_device(&self, report: &mut Report, links: &Links, service: &ServiceDevice) {
         let name = &service.name;
-        let why = "clients arrive there";
+        let why = "client traffic arrives on this interface";
         match service.carrier {
             true => report.good(format!("{name} is up, with MTU {}", service.mtu), why),
-            false => report.bad(
-                format!("{name} has no carrier"),
-                why,
-                "plug the cable in, or look at the switch's port",
-            ),
+            false => report.bad(format!("{name} has no carrier"), why, "check the cable and the switch port"),
         }
         if service.mtu < IPV6_MTU {
             report.bad(
                 format!("{name} has an MTU of {}", service.mtu),
-                format!("IPv6 and the frames between the hosts need {IPV6_MTU}"),
-                format!("ip link set {name} mtu 1500, then put its IPv6 address back"),
+                format!("IPv6 and the frames between the hosts need an MTU of at least {IPV6_MTU}"),
+                format!("run `ip link set {name} mtu 1500`, then restore the interface's IPv6 address"),
             );
         }
         if self.definition.router {
             match sysctl::ensure_forwards(name, &self.definition.vips) {
-                Ok(()) => report.good("this host forwards", "the shared addresses are its clients' router"),
+                Ok(()) => report.good("IP forwarding is enabled", "clients use the VIPs as their gateway"),
                 Err(error) => report.bad(
-                    "this host does not forward",
+                    "IP forwarding is disabled",
                     error.to_string(),
-                    "until then the other hosts forward all clients",
+                    "enable forwarding; until then, the other hosts forward the traffic of all clients",
                 ),
             }
         }
         match inside::default_routes().await {
             Ok(found) => self.judge_default_routes(report, found),
             Err(error) => {
-                report.note("the default route was not looked at", error.to_string(), "see ip route")
+                report.note("the default route was not checked", error.to_string(), "check `ip route`")
             }
         }
         if ethtool::is_on(name, ethtool::LRO) {
             report.note(
-                format!("{name} merges packets by itself (large receive offload)"),
+                format!("{name} has large receive offload (LRO) enabled"),
                 "merged packets cannot be relayed to another host while a slice moves",
-                format!("ethtool -K {name} lro off"),
+                format!("run `ethtool -K {name} lro off`"),
             );
         }
         let guests = links.beside_shared(service.index).await.unwrap_or_default();
         if !guests.is_empty() {
             report.note(
-                format!("the guests of {} cannot use the shared addresses", guests.join(", ")),
-                format!("the kernel keeps what such devices on {name} send to each other, {} among them, from the other hosts", names().shared),
-                "give the guest a second card on a bridge of this host, or a bridge as `interface` (docs/devices.md)",
+                format!("guests attached through {} cannot reach the VIPs", guests.join(", ")),
+                format!(
+                    "the kernel delivers frames between macvlan and ipvlan interfaces on {name}, including \
+                     {}, locally, so they never reach the other hosts",
+                    names().shared
+                ),
+                "give the guest a second NIC on a bridge of this host, or use a bridge as `interface` (see \
+                 docs/reference/interfaces.md)",
             );
         }
         for fault in device_modes::present_faults(name) {
-            report.bad(fault.what, "clients of this host or of all hosts are lost", fault.advice);
+            report.bad(fault.what, "clients of this host, or of all hosts, get no reply", fault.advice);
         }
         match self.agent {
             None => self.check_start(report, links, service).await,
@@ -195,9 +203,10 @@ impl Site<'_> {
                 self.definition.vips.iter().any(|vip| vip.is_ipv6() == (version == IpVersion::V6));
             if is_shared && !found.of(version) {
                 report.note(
-                    format!("this host has no default route of {name}"),
-                    "it answers only clients on its own networks",
-                    "where clients come by way of a router, add the route that the other hosts have (`ip route`)",
+                    format!("this host has no {name} default route"),
+                    "it can only reply to clients in networks for which it has a route",
+                    "if clients are behind a router, add the default route that the other hosts have (`ip \
+                     route`)",
                 );
             }
         }
@@ -218,21 +227,21 @@ impl Site<'_> {
         let wanted = onemac_rules::Wanted { vips, cluster_mac, ..wanted };
         match other_holder(links, &wanted).await {
             Ok(None) => report.good(
-                "no other device and no machine outside the cluster has the shared addresses",
-                "two that answer for one address take clients from each other",
+                "no other interface and no machine outside the cluster uses the VIPs",
+                "an address conflict would take clients away from the cluster",
             ),
             Err(error) => {
                 let advice = match nix::unistd::geteuid().is_root() {
-                    true => "see `ip link`: the service device must be up",
+                    true => "check with `ip link` that the service interface is up",
                     false => "run `onemac doctor` as root",
                 };
-                report.note("nobody was asked for the shared addresses", error.to_string(), advice);
+                report.note("the VIPs were not checked for address conflicts", error.to_string(), advice);
             }
             Ok(Some(what)) => report.bad(
-                "another device or machine has a shared address",
+                "another interface or machine uses a VIP",
                 what,
-                "find a machine by its MAC address (the switch knows the port), and remove the address there; if it is a real server: \
-                 `onemac realserver apply` there",
+                "look up the MAC address on the switch to find the machine, and remove the VIP there; on a \
+                 real server, run `onemac realserver apply` instead",
             ),
         }
     }
@@ -254,9 +263,9 @@ impl Site<'_> {
 
         if let Err(error) = links.refuse_other_instance(service).await {
             report.bad(
-                "the service device is not free",
+                "another agent uses the service interface",
                 error.to_string(),
-                "give each agent a device of its own",
+                "give each agent its own interface",
             );
         }
         let there = links.exists(&names().shared).await.unwrap_or(false);
@@ -273,28 +282,33 @@ impl Site<'_> {
         let root = nix::unistd::geteuid().is_root();
         match free {
             Ok(_) if there => report.note(
-                format!("{} is there already", names().shared),
-                "an agent runs on this machine, or one was killed",
-                "`onemac doctor` without a file asks that agent; `onemac clean` removes what a killed one has left",
+                format!("interface {} already exists", names().shared),
+                "an agent is running on this host, or one was killed",
+                "run `onemac doctor` without a file to check that agent, or `onemac clean` to remove what a \
+                 killed agent has left behind",
             ),
             Ok(None) => report.good(
-                "no other machine and no other device has the shared addresses",
-                "two that answer for one address take clients from each other",
+                "no other machine and no other interface uses the VIPs",
+                "an address conflict would take clients away from the cluster",
             ),
             Ok(Some(mac)) => report.note(
-                format!("{mac} answers for a shared address already, with the MAC address that this definition gives it"),
-                "a host of this cluster serves, or another cluster has the same address: then this host would wait as long as that \
-                 machine answers",
-                "if no host of this cluster runs yet, find that machine (the switch knows the port), and give one of the clusters another \
-                 address",
+                format!("{mac} already answers for a VIP, with this cluster's MAC address"),
+                "either a host of this cluster is serving, or another cluster uses the same VIP, in which \
+                 case this host would wait for as long as that machine answers",
+                "if no host of this cluster is running yet, look up the MAC address on the switch to find \
+                 the machine, and give one of the clusters another VIP",
             ),
             Err(error) if !root && !error.to_string().contains("already") => {
-                report.note("nobody was asked for the shared addresses", error.to_string(), "run `onemac doctor` as root");
+                report.note(
+                    "the VIPs were not checked for address conflicts",
+                    error.to_string(),
+                    "run `onemac doctor` as root",
+                );
             }
             Err(error) => report.bad(
-                "the shared addresses are not free",
+                "a VIP is already in use",
                 error.to_string(),
-                "remove the address there; the agents alone configure it",
+                "remove the address there; only the agents may configure a VIP",
             ),
         }
 
@@ -306,17 +320,17 @@ impl Site<'_> {
             hosts: hosts.clone(),
         };
         if let Err(error) = inside::check_routes(&outside, &warnings).await {
-            report.note("the routes were not checked", error.to_string(), "see ip route");
+            report.note("the routes were not checked", error.to_string(), "check `ip route`");
         }
         match warnings.list() {
             none if none.is_empty() => {
                 report.good(
-                    "the reverse-path check lets clients in",
-                    "the kernel drops what it would not answer by that device",
+                    "reverse path filtering accepts client traffic",
+                    "strict filtering drops packets whose replies would leave through another interface",
                 );
             }
             some => some.into_iter().for_each(|warning| {
-                report.bad(warning.what, "the kernel's setting rp_filter", warning.advice);
+                report.bad(warning.what, "caused by the sysctl rp_filter", warning.advice);
             }),
         }
         machine::judge_trial(report, trial::run(wanted, hosts));

@@ -23,6 +23,8 @@ const CLIENT: (Ipv4Addr, Ipv6Addr) =
 /// Packet to test against the rules, and its description for the report.
 struct Question {
     what: String,
+    /// The service whose clients send the packet.
+    service: Option<String>,
     packet: Packet,
 }
 
@@ -33,7 +35,7 @@ pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceDevice
         Ok(firewall) => firewall,
         Err(error) => {
             let advice = "run `onemac doctor` as root";
-            return report.note("the firewall's rules were not read", error.to_string(), advice);
+            return report.note("the firewall rules were not checked", error.to_string(), advice);
         }
     };
     let gossip_device = match links.holder(site.host.gossip.ip()).await {
@@ -42,14 +44,19 @@ pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceDevice
     };
     let gossip = gossip(site, gossip_device);
     let device = (service.index, service.name.clone());
-    let services = services(site, &device);
+    let mut services = services(site, &device);
+    // Packets for a container's published port are forwarded, so the input rules say nothing about them.
+    services.retain(|Question { packet, .. }| {
+        let client = if packet.to.is_ipv4() { CLIENT.0.into() } else { CLIENT.1.into() };
+        !(packet.tracked && firewall.translates(&Packet { from: Some(client), ..packet.clone() }))
+    });
     let answers = answers(site, &device, &firewall, &services);
-    let why = "docs/firewalls.md names what must be open";
+    let why = "docs/reference/firewalls.md lists the ports that must be open";
     if judge(report, &firewall, &gossip) {
-        report.good("no firewall rule here drops gossip of the other hosts", why);
+        report.good("no firewall rule on this host drops gossip from the other hosts", why);
     }
     if !services.is_empty() && judge(report, &firewall, &services) {
-        report.good("no firewall rule here drops all clients of a service", why);
+        report.good("no firewall rule on this host blocks a service", why);
     }
     judge(report, &firewall, &answers);
     check_published(report, site, &device, &firewall);
@@ -58,7 +65,7 @@ pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceDevice
 /// Reports the packets that the firewall certainly drops; returns whether there are none.
 fn judge(report: &mut Report, firewall: &Firewall, questions: &[Question]) -> bool {
     let mut open = true;
-    for Question { what, packet } in questions {
+    for Question { what, service, packet } in questions {
         let Fate::Dropped { by } = firewall.fate(packet) else { continue };
         open = false;
         let (protocol, port, device) = (packet.protocol.name(), packet.port, &packet.device.1);
@@ -72,9 +79,12 @@ fn judge(report: &mut Report, firewall: &Firewall, questions: &[Question]) -> bo
         };
         report.bad(
             format!("the firewall of this host drops {what}"),
-            format!("no rule of the chain `{by}` lets them {way}"),
-            format!("accept `{rule}`{states}; see docs/firewalls.md"),
+            format!("no rule in chain `{by}` lets these packets {way}"),
+            format!("add a rule that accepts `{rule}`{states}; see docs/reference/firewalls.md"),
         );
+        if let Some(finding) = report.findings.last_mut() {
+            finding.blocked_service.clone_from(service);
+        }
     }
     open
 }
@@ -109,6 +119,7 @@ fn gossip(site: &Site<'_>, device: (u32, String)) -> Vec<Question> {
     let of_same_family = others.filter(|host| host.gossip.is_ipv4() == to.is_ipv4());
     let question = |host: &onemac_definition::Host| Question {
         what: format!("gossip from {} ({} to {to})", host.name, host.gossip.ip()),
+        service: None,
         packet: Packet {
             is_answer: false,
             device: device.clone(),
@@ -145,6 +156,7 @@ fn services(site: &Site<'_>, device: &(u32, String)) -> Vec<Question> {
                 let device = device.clone();
                 questions.push(Question {
                     what: format!("every client of {name} ({} {port} at {vip})", protocol.name()),
+                    service: Some(name.clone()),
                     packet: Packet { is_answer: false, device, from: None, to: vip, protocol, port, tracked },
                 });
             }
@@ -173,11 +185,12 @@ fn answers(
     packets.retain(|packet| !matches!(firewall.fate(packet), Fate::Dropped { .. }));
     let answer = |packet: Packet| Question {
         what: format!(
-            "the answers to clients of {} {} at {}",
+            "the replies to clients of {} {} at {}",
             packet.protocol.name(),
             packet.port,
             packet.to
         ),
+        service: None,
         packet: Packet { is_answer: true, ..packet },
     };
     packets.into_iter().map(answer).collect()
@@ -218,25 +231,22 @@ fn check_published(report: &mut Report, site: &Site<'_>, device: &(u32, String),
         }
     }
     let list = |ports: BTreeSet<String>| ports.into_iter().collect::<Vec<_>>().join(", ");
-    let why = "conntrack does not see these packets, so no rule translates them";
+    let why = "these packets are untracked, so the DNAT rule does not apply to them";
     if !named.is_empty() {
         report.bad(
-            format!(
-                "clients of the shared addresses do not reach the container that has published port {}",
-                list(named)
-            ),
+            format!("VIP traffic does not reach the container that has published port {}", list(named)),
             why,
-            "write `track: always` for the service of that port, in the definition",
+            "set `track: always` for the service with that port in the config file",
         );
     }
     if !others.is_empty() {
         report.note(
             format!(
-                "the container that has published port {} is not reached at the shared addresses",
+                "the container that has published port {} is not reachable through the VIPs",
                 list(others)
             ),
             why,
-            "if it is to be, write a service with that port and `track: always` into the definition",
+            "if it should be, add a service with that port and `track: always` to the config file",
         );
     }
 }

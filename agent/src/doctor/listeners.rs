@@ -186,24 +186,24 @@ fn judge(
 fn not_there(((vip, program, addresses), ports): ((IpAddr, &str, String), Vec<String>)) -> Warning {
     let (s, ports) = (if ports.len() == 1 { "" } else { "s" }, ports.join(", "));
     Warning::new(
-        format!("{program} listens at {addresses}, port{s} {ports}, and not at the shared address {vip}"),
-        "let it listen on all addresses or name the shared one in its settings; if it binds each address that it finds when \
-                 it starts, restart it while the agent runs",
+        format!("{program} listens on {addresses}, port{s} {ports}, but not on VIP {vip}"),
+        "configure it to listen on all addresses or on the VIP; if it binds the addresses that exist when \
+         it starts, restart it while the agent is running",
     )
 }
 
 fn answers_wrong(vip: IpAddr, listener: &Listener, program: &str) -> Warning {
     let remedy = match program {
-        "openvpn" => "write `multihome` into its configuration".to_owned(),
+        "openvpn" => "add `multihome` to its configuration".to_owned(),
         "memcached" => format!("start it with `-l {vip}`"),
         "iperf3" => format!("start it with `-B {vip}`"),
-        "unbound" => "write `interface-automatic: yes` into its configuration".to_owned(),
-        _ => format!("let it listen at {vip} itself"),
+        "unbound" => "add `interface-automatic: yes` to its configuration".to_owned(),
+        _ => format!("configure it to listen on {vip} explicitly"),
     };
     Warning::new(
         format!(
-            "{program} takes datagrams for port {} on all addresses and does not learn which one was asked: its answers come from this \
-             host's own address, and clients ignore them",
+            "{program} listens on the wildcard address for UDP port {} and ignores the destination of each \
+             request, so it replies from this host's own address and clients discard the replies",
             listener.port
         ),
         remedy,
@@ -216,14 +216,20 @@ pub fn check_timeouts(definition: &Definition) -> Vec<Warning> {
     let keepalive = sysctl::read("net/ipv4/tcp_keepalive_time").unwrap_or_default();
     let timeouts = [
         (&follow.services, "connection", "tcp_timeout_established", keepalive + 1, 432_000),
-        (&follow.sessions, "session by UDP", "udp_timeout_stream", SESSION_PAUSE_S, 120),
+        (&follow.sessions, "UDP session", "udp_timeout_stream", SESSION_PAUSE_S, 120),
     ];
     let too_short = timeouts.into_iter().filter_map(|(followed, what, name, least, usual)| {
         let timeout = sysctl::read(&format!("net/netfilter/nf_conntrack_{name}")).ok()?;
         (!followed.is_empty() && timeout < least).then(|| {
             Warning::new(
-                format!("conntrack forgets a {what} that is silent for {timeout} s, so it breaks when its slice moves"),
-                format!("sysctl -w net.netfilter.nf_conntrack_{name}={usual}, or at least {least}: keep-alives come no sooner"),
+                format!(
+                    "conntrack forgets a {what} that is idle for {timeout} s, and it then breaks when its \
+                     slice moves"
+                ),
+                format!(
+                    "run `sysctl -w net.netfilter.nf_conntrack_{name}={usual}`; it must be at least {least} \
+                     to outlast the interval of keepalives"
+                ),
             )
         })
     });
@@ -279,9 +285,7 @@ mod tests {
         for services in [sip, ""] {
             let said = said(services, &each, true);
             assert!(
-                said[0].contains(
-                    "127.0.0.1 and 192.0.2.11, port 5060/udp, and not at the shared address 192.0.2.53"
-                ),
+                said[0].contains("127.0.0.1 and 192.0.2.11, port 5060/udp, but not on VIP 192.0.2.53"),
                 "{said:?}"
             );
         }
@@ -298,7 +302,9 @@ mod tests {
     #[test]
     fn who_answers_from_another_address_is_told() {
         let wild = [(Udp, "0.0.0.0", 1194)];
-        assert!(said("", &wild, false)[0].contains("openvpn takes datagrams for port 1194 on all addresses"));
+        assert!(
+            said("", &wild, false)[0].contains("openvpn listens on the wildcard address for UDP port 1194")
+        );
         assert_eq!(said("", &wild, true), [""; 0]);
         assert_eq!(said("", &[(Udp, "0.0.0.0", 1194), (Udp, "192.0.2.53", 1194)], false), [""; 0]);
         assert_eq!(

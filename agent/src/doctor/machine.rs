@@ -24,12 +24,12 @@ pub fn check(report: &mut Report, agent: Option<&Status>) {
     if agent.is_none() {
         match memory::may_lock() {
             Ok(()) => {
-                report.good("an agent may lock its memory", "a page that comes back late may cost the lease")
+                report.good("the agent can lock its memory", "a slow page fault could make the lease expire")
             }
             Err(why) => report.note(
-                format!("this process may not lock its memory: {why}"),
-                "on a machine short of memory the lease may expire",
-                "start the agent by its systemd unit, or as root with `ulimit -l unlimited`",
+                format!("this process cannot lock its memory: {why}"),
+                "the lease may expire when the host is short of memory",
+                "start the agent through its systemd unit, or as root with `ulimit -l unlimited`",
             ),
         }
     }
@@ -37,8 +37,8 @@ pub fn check(report: &mut Report, agent: Option<&Status>) {
     // The agent itself warns of a full table, further above.
     if let Some(table) = conntrack::table() {
         report.good(
-            format!("conntrack has {} of {} entries", table.count, table.max),
-            "where the table is full, the kernel drops new connections",
+            format!("the conntrack table has {} of {} entries", table.count, table.max),
+            "the kernel drops new connections when the table is full",
         );
     }
 }
@@ -52,11 +52,11 @@ fn check_version(report: &mut Report) {
     let mut numbers = release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
     match (numbers.next(), numbers.next()) {
         (Some(major), Some(minor)) if (major, minor) < OLDEST => report.bad(
-            format!("the kernel is {release}"),
-            "rules for what leaves a device, which hide the cluster MAC from the switch, came with 5.16",
-            "run a newer kernel: Debian 12 has 6.1",
+            format!("the kernel version is {release}"),
+            "onemac needs the nftables egress hook of Linux 5.16 to hide the cluster MAC from the switch",
+            "upgrade to Linux 5.16 or later (Debian 12 has 6.1)",
         ),
-        _ => report.good(format!("the kernel is {release}"), "5.16 is the oldest that can do it"),
+        _ => report.good(format!("the kernel version is {release}"), "onemac needs Linux 5.16 or later"),
     }
 }
 
@@ -76,19 +76,18 @@ pub fn try_kernel(report: &mut Report) {
 pub fn judge_trial(report: &mut Report, trial: Trial) {
     match trial {
         Trial::Passed => report.good(
-            "the kernel takes the rules, the shared device and the settings",
-            "all of it was made and removed again, in a network namespace of its own",
+            "the kernel supports onemac's nftables rules, macvlan interface and sysctls",
+            "they were created and removed in a temporary network namespace",
         ),
         Trial::Failed(failure) => report.bad(
-            "the kernel refuses what an agent needs",
+            "the kernel lacks a feature that the agent needs",
             failure.to_string(),
-            "load the missing module (modprobe macvlan nf_tables nft_ct nf_conntrack), or run a kernel that has it",
+            "load the missing module (`modprobe -a macvlan nf_tables nft_ct nf_conntrack nft_fwd_netdev \
+             nft_numgen`), or use a kernel that has it",
         ),
-        Trial::NotTried(why) => report.note(
-            "it was not tried whether the kernel can do all that an agent needs",
-            why,
-            "run `onemac doctor` as root",
-        ),
+        Trial::NotTried(why) => {
+            report.note("the kernel's features were not tested", why, "run `onemac doctor` as root")
+        }
     }
 }
 
@@ -102,13 +101,14 @@ fn check_priority(report: &mut Report, agent: Option<&Status>) {
         // In a thread of its own, so that the priority ends with the thread.
         None => std::thread::spawn(|| priority::raise().is_ok()).join().unwrap_or(false),
     };
-    let why = "on a busy machine the agent must run in time, or the lease expires";
+    let why = "on a busy host, the lease expires if the agent is not scheduled in time";
     match real_time {
         true => report.good("the agent has real-time priority", why),
         false => report.note(
             "the agent has no real-time priority",
             why,
-            "start it by its systemd unit, or as root; a container must allow it (CAP_SYS_NICE, --ulimit rtprio)",
+            "start the agent through its systemd unit, or as root; a container needs CAP_SYS_NICE and \
+             --ulimit rtprio",
         ),
     }
 }
@@ -121,14 +121,14 @@ fn check_clock(report: &mut Report) {
         let mut clock: libc::timex = std::mem::zeroed();
         (libc::adjtimex(&raw mut clock) >= 0).then_some(clock.status & libc::STA_UNSYNC == 0)
     };
-    let why =
-        "hosts need not agree on the time, but a clock that jumps forward silences this host for a moment";
+    let why = "the hosts' clocks need not agree, but a clock that jumps forward stops this host from serving for \
+         a moment";
     match state {
         Some(true) => report.good("the clock is synchronised", why),
         _ => report.note(
-            "the kernel does not know of a synchronised clock",
+            "the kernel reports that the clock is not synchronised",
             why,
-            "run chrony or systemd-timesyncd, and let it slew the clock instead of setting it",
+            "run chrony or systemd-timesyncd, and let it slew the clock instead of stepping it",
         ),
     }
 }

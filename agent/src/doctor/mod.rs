@@ -36,6 +36,9 @@ pub struct Finding {
     /// Advice for the operator.
     #[serde(rename = "do")]
     pub advice: String,
+    /// The service whose clients the firewall drops, if that is the finding.
+    #[serde(skip)]
+    pub blocked_service: Option<String>,
 }
 
 /// Advice of a finding without a fault.
@@ -58,7 +61,8 @@ pub struct Report {
 
 impl Report {
     fn add(&mut self, bad: bool, what: impl Into<String>, why: impl Into<String>, advice: impl Into<String>) {
-        self.findings.push(Finding { what: what.into(), bad, why: why.into(), advice: advice.into() });
+        let (what, why, advice) = (what.into(), why.into(), advice.into());
+        self.findings.push(Finding { what, bad, why, advice, blocked_service: None });
     }
 
     /// Adds a finding without a fault; `why` tells why it matters.
@@ -109,8 +113,8 @@ pub async fn before_start(file: &Path, host: Option<&str>) -> Result<Examination
     let host = setup::pick_host(&definition, host)?;
     let mut report = Report::default();
     report.good(
-        format!("{} is a good definition of cluster {}", file.display(), definition.cluster),
-        "an agent refuses to start with a broken one",
+        format!("{} is a valid config file for cluster {}", file.display(), definition.cluster),
+        "the agent does not start with an invalid config file",
     );
     let site = Site { file, definition: &definition, host, agent: None };
     machine::check(&mut report, None);
@@ -125,10 +129,11 @@ pub async fn running(run_dir: &Path) -> Result<Examination> {
         Ok(answer) => answer,
         Err(Failure::NoAgent(why)) => {
             report.bad(
-                "no agent runs here",
+                "no agent is running on this host",
                 why,
                 format!(
-                    "systemctl start {}; `onemac doctor FILE` tells what would keep it from starting",
+                    "run `systemctl start {}`; `onemac doctor FILE` shows what would prevent the agent from \
+                     starting",
                     names().unit
                 ),
             );
@@ -137,9 +142,9 @@ pub async fn running(run_dir: &Path) -> Result<Examination> {
             return Ok(Examination { report, agent_missing: true });
         }
         Err(Failure::Failed(why)) => {
-            let restart = format!("systemctl restart {}", names().unit);
-            let advice = if geteuid().is_root() { &restart } else { "run this as root" };
-            report.bad("the agent does not answer", why, advice);
+            let restart = format!("run `systemctl restart {}`", names().unit);
+            let advice = if geteuid().is_root() { &restart } else { "run this command as root" };
+            report.bad("the agent does not respond", why, advice);
             machine::check(&mut report, None);
             return Ok(Examination { report, agent_missing: false });
         }
@@ -148,8 +153,8 @@ pub async fn running(run_dir: &Path) -> Result<Examination> {
     report.sees = answer.get("sees").and_then(Value::as_object).cloned().unwrap_or_default();
     let status: Status = serde_json::from_value(answer).map_err(|error| {
         failed!(
-            "cannot read the agent's answer: {error}; is this program of another version? `onemac restart` upgrades \
-             the agent"
+            "cannot parse the agent's reply: {error}; if the agent runs another version than this binary, \
+             `onemac restart` upgrades it"
         )
     })?;
     cluster::check(&mut report, &status);

@@ -38,8 +38,8 @@ pub fn tell(followed: &[String]) {
     }
     let filled = table().map_or_else(String::new, |t| format!(" ({} of {} entries now)", t.count, t.max));
     tracing::info!(
-        "conntrack tracks the connections of this whole host{filled}, because TCP connections of {} are to survive \
-         when slices move; services of UDP alone, or with `track: never`, do without it",
+        "connection tracking is active on this host{filled}, so that the TCP connections of {} survive when \
+         slices move; UDP-only services and services with `track: never` do not need it",
         followed.join(", ")
     );
 }
@@ -71,14 +71,13 @@ fn boot_text(path: &Path) -> io::Result<String> {
 
 fn judge(table: Option<Conntrack>, warnings: &Warnings) {
     let Some(Conntrack { count, max }) = table.filter(|table| table.max > 0) else { return };
-    let advice = "raise net.netfilter.nf_conntrack_max (sysctl), or let services do without: `track: never`, or UDP \
-                  alone; until then `onemac drain` sends new clients to the other hosts; `conntrack -S` counts the \
-                  drops";
+    let advice = "raise the sysctl net.netfilter.nf_conntrack_max, or set `track: never` for busy services; until \
+         then, `onemac drain` sends new clients to the other hosts (`conntrack -S` counts the drops)";
     if count >= max {
-        let what = format!("conntrack's table is full ({max} entries): this host drops new connections");
+        let what = format!("the conntrack table is full ({max} entries), so this host drops new connections");
         warnings.raise(TABLE, what, advice);
     } else if count * 100 >= max * NEARLY_FULL {
-        let what = format!("conntrack's table is nearly full (limit: {max} entries)");
+        let what = format!("the conntrack table is nearly full (limit: {max} entries)");
         warnings.raise(TABLE, what, advice);
     } else if count * 100 < max * ROOM_AGAIN {
         warnings.clear(TABLE);
@@ -92,10 +91,10 @@ fn holds_our_rules(text: &str) -> bool {
 }
 
 fn judge_boot_file(saved: bool, warnings: &Warnings) {
-    let what =
-        saved.then(|| format!("{NFTABLES_CONF} holds the agent's rules, as `nft list ruleset` shows them"));
-    let advice = "remove the tables `netdev onemac`, `inet onemac` and `arp onemac` from it: where their device is missing \
-                  at boot, older kernels (6.1 and 6.12) load nothing of the file, this host's own firewall neither";
+    let what = saved.then(|| format!("{NFTABLES_CONF} contains a saved copy of onemac's nftables tables"));
+    let advice = "remove the tables `netdev onemac`, `inet onemac` and `arp onemac` from the file; if their \
+         interfaces do not exist yet at boot, Linux 6.1 and 6.12 reject the whole file, including this \
+         host's own firewall";
     warnings.set(BOOT_FILE, what, advice);
 }
 

@@ -54,17 +54,18 @@ fn faults(modes: &[Mode]) -> Vec<Warning> {
         Mode { name, bond: Some(bond), .. } if ["balance-tlb", "balance-alb"].contains(&bond.as_str()) => {
             Some(Warning::new(
                 format!(
-                    "the bond {name} has the mode {bond}: its cards send frames with the cluster MAC, the switch learns it, and one \
-                 host gets every client"
+                    "bond {name} uses mode {bond}, in which its NICs send frames from the cluster MAC; the \
+                     switch learns that address and sends all clients to one host"
                 ),
-                "use active-backup, balance-xor or 802.3ad",
+                "change the bonding mode to active-backup, balance-xor or 802.3ad",
             ))
         }
         Mode { name, feeds_macvlans: true, .. } => Some(Warning::new(
             format!(
-                "the card {name} hands clients' frames to the shared device by itself, past onemac's rules: this host serves nobody"
+                "NIC {name} passes frames directly to the macvlan interface and bypasses onemac's rules, so \
+                 this host serves no clients"
             ),
-            format!("ethtool -K {name} {} off, then `onemac restart`", ethtool::TO_MACVLANS),
+            format!("run `ethtool -K {name} {} off`, then `onemac restart`", ethtool::TO_MACVLANS),
         )),
         _ => None,
     };

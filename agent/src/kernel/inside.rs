@@ -146,7 +146,7 @@ pub fn follow(
     use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv4Rule, Ipv6Ifaddr, Ipv6Route, Link};
     let groups = [Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route, Ipv4Rule];
     let (connection, handle, mut news) =
-        new_multicast_connection(&groups).map_err(cannot!("watch the devices"))?;
+        new_multicast_connection(&groups).map_err(cannot!("subscribe to interface changes"))?;
     tokio::spawn(connection);
     let tell = netfilter.insider();
     tokio::spawn(async move {
@@ -175,20 +175,23 @@ pub fn follow(
                     judge(&facts, &apart_from)
                 }
                 Err(error) => {
-                    tracing::warn!("{error}; no device counts as one of this host's own containers");
+                    tracing::warn!(
+                        "{error}; containers on this host cannot use the VIPs until the next attempt \
+                         succeeds"
+                    );
                     BTreeSet::new()
                 }
             };
             let what = |n| {
                 format!(
-                    "{n} devices lead to this host's own containers; the rules have room for {INSIDE_MAX}"
+                    "this host has {n} container interfaces, but only {INSIDE_MAX} can be allowed to use \
+                     the VIPs"
                 )
             };
-            let advice =
-                "containers behind the rest cannot use the shared addresses: put them behind one bridge";
+            let advice = "attach the containers to a bridge, which counts as one interface";
             warnings.set("inside", Some(found.len()).filter(|n| *n > INSIDE_MAX).map(what), advice);
             if found != known {
-                tracing::debug!("devices of this host's own containers: {found:?}");
+                tracing::debug!("container interfaces on this host: {found:?}");
                 if !tell(found.clone()) {
                     return;
                 }
@@ -203,8 +206,8 @@ pub fn follow(
                 more = news.next() => if more.is_none() {
                     return warnings.raise(
                         "inside",
-                        "the kernel tells no more which devices there are: new containers on this host cannot use the \
-                         shared addresses",
+                        "the kernel has stopped reporting interface changes, so new containers on this host \
+                         cannot use the VIPs",
                         "onemac restart",
                     );
                 },

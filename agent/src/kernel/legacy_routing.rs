@@ -91,7 +91,7 @@ impl Links {
             Ok(rules) => rules,
             // The kernel has no policy routing for this IP version.
             Err(error) if rtnl::errno(&error) == nix::errno::Errno::EAFNOSUPPORT => return Ok(()),
-            Err(error) => return Err(netlink_failure("list the routing rules", &error, "see ip rule")),
+            Err(error) => return Err(netlink_failure("list the routing rules", &error, "check `ip rule`")),
         };
         rules.retain(|rule| rule.header.family == family(is_ipv4));
         let failure = |errno: nix::errno::Errno| {

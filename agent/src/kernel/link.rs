@@ -84,15 +84,18 @@ impl Device {
     pub fn service(self) -> Result<ServiceDevice> {
         let Device { index, name, mac, carrier, mtu, macvlan_on, .. } = self;
         if !self.up {
-            return Err(failed!("the device {name} is down: ip link set {name} up"));
+            return Err(failed!("interface {name} is down; run `ip link set {name} up`"));
         }
         if macvlan_on.is_some() {
             return Err(failed!(
-                "the device {name} is a macvlan, and the kernel would put the shared device beside it instead of on it, where \
-                 the rules do not see its packets: use a veth with a bridge for this container, or run the agent on the machine itself"
+                "interface {name} is a macvlan, which onemac cannot use because VIP traffic would bypass \
+                 its rules; connect this container through a veth and a bridge, or run the agent on the \
+                 host itself"
             ));
         }
-        let mac = mac.ok_or_else(|| failed!("the device {name} has no MAC address: it cannot share one"))?;
+        let mac = mac.ok_or_else(|| {
+            failed!("interface {name} has no MAC address; onemac needs an Ethernet interface")
+        })?;
         Ok(ServiceDevice { index, name, mac, carrier, mtu })
     }
 }
@@ -117,7 +120,7 @@ impl Events {
     pub fn open() -> Result<Self> {
         let groups = [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
         let (connection, _, messages) =
-            new_multicast_connection(&groups).map_err(cannot!("watch the devices"))?;
+            new_multicast_connection(&groups).map_err(cannot!("subscribe to interface changes"))?;
         tokio::spawn(connection);
         Ok(Events(messages.map(|(message, _)| message).boxed()))
     }
@@ -170,8 +173,8 @@ impl Links {
         let Some(device) = self.by_name(name).await? else {
             let all: Vec<_> = self.all().await?.into_iter().map(|d| d.name).filter(|n| n != "lo").collect();
             return Err(failed!(
-                "there is no device {name} on this host; `interface` in the definition must name the device \
-                 on which clients arrive, and the devices here are {}",
+                "there is no interface {name} on this host; set `interface` in the config file to the one \
+                 on which client traffic arrives (this host has {})",
                 all.join(", ")
             ));
         };
@@ -184,7 +187,11 @@ impl Links {
         match links {
             Ok(links) => Ok(links.first().map(device)),
             Err(error) if errno(&error) == Errno::ENODEV => Ok(None),
-            Err(error) => Err(netlink_failure(&format!("look at device {index}"), &error, "see ip link")),
+            Err(error) => Err(netlink_failure(
+                &format!("read the state of interface {index}"),
+                &error,
+                "check `ip link`",
+            )),
         }
     }
 
@@ -217,13 +224,14 @@ impl Links {
                 if names().is_others(&device) {
                     let whose = whose(&device);
                     return Ok(Some(format!(
-                        "the shared address {address} is already in another definition: take it out of one; {whose}"
+                        "VIP {address} is already used by another instance on this host; remove it from one \
+                         of the two config files; {whose}"
                     )));
                 }
                 let prefix = message.header.prefix_len;
                 return Ok(Some(format!(
-                    "the shared address {address} is already on this host's device {device}, which would \
-                     answer for it alone: ip addr del {address}/{prefix} dev {device}"
+                    "VIP {address} is already configured on interface {device} of this host, which would \
+                     take all of its traffic; run `ip addr del {address}/{prefix} dev {device}`"
                 )));
             }
         }
@@ -266,13 +274,13 @@ impl Links {
         let service = &on.name;
         self.handle().link().add(message).execute().await.map_err(|e| {
             let advice = format!(
-                "{service} must not be a port of a bridge or a bond (then name that one as `interface`), and \
-                 the kernel needs macvlan (modprobe macvlan)"
+                "if {service} is a port of a bridge or bond, set `interface` to that bridge or bond; \
+                 otherwise check that the kernel supports macvlan (`modprobe macvlan`)"
             );
-            netlink_failure(&format!("make the macvlan device {name} on {service}"), &e, &advice)
+            netlink_failure(&format!("create the macvlan interface {name} on {service}"), &e, &advice)
         })?;
         let made = self.by_name(name).await?;
-        let made = made.ok_or_else(|| failed!("{name} was made and is not there"))?;
+        let made = made.ok_or_else(|| failed!("interface {name} disappeared right after it was created"))?;
         Ok((made, true))
     }
 
@@ -280,7 +288,7 @@ impl Links {
     pub async fn fit(&self, name: &str, index: u32, mtu: u32) -> Result<()> {
         let message = LinkUnspec::new_with_index(index).mtu(mtu).arp(true).build();
         let set = self.handle().link().set(message).execute().await;
-        set.map_err(|e| netlink_failure(&format!("set the MTU of {name} to {mtu}"), &e, "see ip link"))
+        set.map_err(|e| netlink_failure(&format!("set the MTU of {name} to {mtu}"), &e, "check `ip link`"))
     }
 
     /// Lets frames to this group address in, on this device and the ones below it: a network card accepts only groups that it was
@@ -292,7 +300,11 @@ impl Links {
             Err(rtnetlink::Error::NetlinkError(done)) if done.raw_code() == 0 => Ok(true),
             Err(error) if errno(&error) == Errno::EEXIST => Ok(false),
             other => other.map(|()| true).map_err(|e| {
-                netlink_failure(&format!("let frames to {group} in by {name}"), &e, "see bridge fdb")
+                netlink_failure(
+                    &format!("add the multicast address {group} to {name}"),
+                    &e,
+                    "check `bridge fdb`",
+                )
             }),
         }
     }
@@ -325,7 +337,7 @@ impl Links {
                 continue;
             }
             self.delete(name, address, message).await?;
-            changed.push(format!("{address} was on {name} and should not be"));
+            changed.push(format!("{name} had the unexpected address {address}"));
         }
         for address in wanted.difference(&there) {
             self.add_address(name, index, *address).await?;
@@ -356,11 +368,11 @@ impl Links {
             message.attributes.extend([flags, AddressAttribute::CacheInfo(lifetime)]);
         }
         let advice = match address {
-            IpAddr::V6(_) => "is IPv6 disabled (net.ipv6.conf.all.disable_ipv6)?",
+            IpAddr::V6(_) => "check whether IPv6 is disabled (net.ipv6.conf.all.disable_ipv6)",
             _ if address.is_multicast() => {
-                "the kernel may be in as many groups as net.ipv4.igmp_max_memberships says"
+                "check whether the limit net.ipv4.igmp_max_memberships has been reached"
             }
-            _ => "see ip addr",
+            _ => "check `ip address`",
         };
         match request.execute().await {
             Err(error) if errno(&error) == Errno::EEXIST => Ok(()),
@@ -384,7 +396,7 @@ impl Links {
             Err(e) if errno(&e) != Errno::EADDRNOTAVAIL => Err(netlink_failure(
                 &format!("remove {address} from {name}"),
                 &e,
-                "remove it with ip addr del",
+                "remove it with `ip addr del`",
             )),
             _ => Ok(()),
         }
@@ -453,7 +465,7 @@ impl Links {
     pub async fn refuse_foreign_device(&self, name: &str) -> Result<()> {
         match self.by_name(name).await? {
             Some(device) if device.kind != Some(InfoKind::MacVlan) => Err(failed!(
-                "there is a device {name} that onemac did not make (it is no macvlan): rename or remove it"
+                "an interface named {name} already exists and is not onemac's macvlan; rename or remove it"
             )),
             _ => Ok(()),
         }
@@ -469,7 +481,8 @@ impl Links {
     pub async fn refuse_other_instance(&self, on: &ServiceDevice) -> Result<()> {
         let Some(other) = self.other_instance(on.index).await? else { return Ok(()) };
         Err(failed!(
-            "{} has an agent already: put the addresses of one device into one definition, or name another `interface`; {}",
+            "another agent already uses interface {}; put all VIPs of one interface into one config file, \
+             or choose another `interface`; {}",
             on.name,
             whose(&other)
         ))
@@ -481,7 +494,8 @@ impl Links {
         let Some(Device { index, .. }) = found else { return Ok(false) };
         self.leave_groups(index).await?;
         let removed = self.handle().link().del(index).execute().await;
-        removed.map_err(|e| netlink_failure(&format!("remove {name}"), &e, "remove it with ip link del"))?;
+        removed
+            .map_err(|e| netlink_failure(&format!("remove {name}"), &e, "remove it with `ip link del`"))?;
         Ok(true)
     }
 
@@ -518,14 +532,14 @@ impl Links {
         }
         let _alone = self.alone().await;
         let addresses = request.execute().try_collect().await;
-        addresses.map_err(|e| netlink_failure("list the addresses", &e, "see ip addr"))
+        addresses.map_err(|e| netlink_failure("list the addresses", &e, "check `ip address`"))
     }
 }
 
 /// Lists all devices.
 pub(super) async fn devices(handle: &Handle) -> Result<Vec<Device>> {
     let links = handle.link().get().execute().map_ok(|link| device(&link)).try_collect().await;
-    links.map_err(|e| netlink_failure("list the devices", &e, "see ip link"))
+    links.map_err(|e| netlink_failure("list the interfaces", &e, "check `ip link`"))
 }
 
 fn address_of(message: &AddressMessage) -> Option<IpAddr> {

@@ -36,22 +36,23 @@ impl Drop for Lock {
 impl Lock {
     /// Takes the lock; fails if an agent has it.
     pub fn take() -> Result<Self> {
-        let taken = "another onemac agent runs on this host (in this network namespace): stop it first; `onemac status` \
-                     shows it (--run-dir names its run directory). For another device, run a further agent with --instance NAME";
+        let taken = "another onemac agent is running on this host (in this network namespace); stop it first, or \
+             use --instance NAME to run a second agent on another interface (`onemac status` shows the \
+             agent, with --run-dir if it uses another run directory)";
         Self::take_in(Path::new(DIRECTORY), &format!("netns-{}{}", namespace()?, names().suffix), taken)
     }
 
     /// Takes the lock for a short change of what the instances of a host have in common.
     pub fn take_common() -> Result<Self> {
-        let taken = "another onemac agent of this host is changing what they have in common";
+        let taken = "another onemac agent on this host is changing settings that both use";
         Self::take_in(Path::new(DIRECTORY), &format!("common-{}", namespace()?), taken)
     }
 
     /// Takes the lock of a run directory; fails if an agent uses it.
     pub fn take_run_dir(run_dir: &Path) -> Result<Self> {
         let found = fs::metadata(run_dir).map_err(Failure::failed)?;
-        let taken = "another onemac agent uses this run directory, in another network namespace: name another one with \
-                     --run-dir";
+        let taken = "another onemac agent uses this run directory from another network namespace; choose a \
+             different one with --run-dir";
         Self::take_in(Path::new(DIRECTORY), &format!("run-{}-{}", found.dev(), found.ino()), taken)
     }
 
@@ -67,7 +68,7 @@ impl Lock {
         let me = nix::unistd::geteuid().as_raw();
         if !found.is_dir() || (found.uid() != 0 && found.uid() != me) || found.mode() & 0o022 != 0 {
             return Err(failed!(
-                "{} is not a directory that only root can write to: remove it and start the agent again",
+                "{} must be a directory that only root can write to; remove it and start the agent again",
                 directory.display()
             ));
         }

@@ -48,7 +48,7 @@ impl Membership {
         let of_mld = (!asked.is_empty()).then(|| listener_frame(service.mac.0, &asked));
         for frame in of_igmp.into_iter().chain(of_mld) {
             if let Err(error) = PacketSocket::open(service.index, 0).and_then(|wire| wire.send(&frame)) {
-                tracing::debug!("cannot report this host as a member of its groups: {error}");
+                tracing::debug!("cannot send this host's multicast membership reports: {error}");
             }
         }
     }

@@ -202,7 +202,7 @@ impl Kernel {
                 let warnings = kernel.warnings.clone();
                 let followed = inside::follow(outside, inside, &kernel.netfilter, routes, warnings);
                 if let Err(error) = followed {
-                    tracing::warn!("{error}: devices of containers that start later stay closed");
+                    tracing::warn!("{error}; containers that start later cannot use the VIPs");
                 }
                 Ok((kernel, leftover, commits))
             }

@@ -165,7 +165,10 @@ impl Netfilter {
     pub async fn rebase(&self, wanted: Wanted, sources: Sources) -> Result<()> {
         match self.ask(|done| Request::Rebase { wanted: Box::new(wanted), sources, done }).await? {
             true => Ok(()),
-            false => Err(Failure::failed("the kernel refused the rules of the new definition; see above")),
+            false => Err(Failure::failed(
+                "the kernel rejected the nftables rules for the new configuration; the previous log \
+                 messages give the reason",
+            )),
         }
     }
 

@@ -185,7 +185,7 @@ impl Kernel {
             path.rule_repairs = rules.repairs;
             not_routed::judge(&rules.not_routed, &own, service.index, &self.warnings);
             if let Some(why) = rules.refused {
-                return Err(failed!("the rules do not stand: {why}"));
+                return Err(failed!("the nftables rules are not installed: {why}"));
             }
         }
         path.service = service;
@@ -235,7 +235,7 @@ impl Kernel {
         }
         let cluster_mac = path.wanted.cluster_mac;
         if cluster_mac.is_group() && self.links.hear_group(&names().shared, index, cluster_mac).await? {
-            repairs.push(format!("{} did not hear {cluster_mac}", names().shared));
+            repairs.push(format!("{} lacked the multicast address {cluster_mac}", names().shared));
         }
         for Made { name, device, addresses, .. } in &all {
             repairs.extend(self.links.set_addresses(name, device.index, addresses).await?);
@@ -316,7 +316,7 @@ impl Kernel {
         match refused {
             None => self.warnings.clear(IPV6),
             Some(Problem { what, advice, .. }) if vips.iter().any(IpAddr::is_ipv4) => {
-                self.warnings.raise(IPV6, format!("{what}: this host answers no IPv6 client"), advice);
+                self.warnings.raise(IPV6, format!("{what}, so this host serves no IPv6 clients"), advice);
                 return Ok(false);
             }
             Some(Problem { what, advice, .. }) => return Err(failed!("{what}: {advice}")),
@@ -335,13 +335,14 @@ impl Kernel {
         }
         let Some(device) = device else {
             return Err(failed!(
-                "the service device {} is gone; put it back: this host rejoins by itself",
+                "service interface {} has disappeared; this host rejoins automatically when it is back",
                 before.name
             ));
         };
         let (named, name) = (&path.named, &device.name);
-        let what = (name != named).then(|| format!("the service device {named} is now called {name}"));
-        let advice = format!("write `interface: {name}` for this host in the definition, or rename it back");
+        let what = (name != named).then(|| format!("service interface {named} is now called {name}"));
+        let advice =
+            format!("set `interface: {name}` for this host in the config file, or rename the interface back");
         self.warnings.set("service-device", what, advice);
         device.service()
     }
@@ -365,7 +366,7 @@ impl Kernel {
         }
         let (device, new) = self.links.shared_device(&names().shared, service, mac.0).await?;
         if new {
-            repairs.push(format!("{} was gone", names().shared));
+            repairs.push(format!("{} was missing", names().shared));
         }
         Ok(device)
     }
@@ -444,8 +445,9 @@ impl Kernel {
             }
             Err(error) => self.warnings.raise(
                 "path",
-                format!("the packet path of this host does not stand: {error}"),
-                "this host gives its slices up, tries again every second, and rejoins by itself",
+                format!("this host cannot set up its interfaces and rules: {error}"),
+                "the other hosts take over its clients; the agent tries again every second and rejoins \
+                 automatically",
             ),
         }
         let up = outcome.is_ok() && path.service.carrier && !path.fight.on;
@@ -459,7 +461,10 @@ impl Kernel {
             if let Ok(outcome) = tokio::time::timeout(ANSWER, self.ensure(path)).await {
                 return outcome;
             }
-            tracing::warn!("the kernel has not answered for {} s; the agent asks again", ANSWER.as_secs());
+            tracing::warn!(
+                "the kernel has not replied to a netlink request for {} s; retrying",
+                ANSWER.as_secs()
+            );
             self.reconnect();
         }
     }
@@ -476,15 +481,16 @@ impl Kernel {
         fight.note(Instant::now(), repaired, rules);
         match (before, fight.on) {
             (false, true) => {
-                let what = what.map_or("the rules were changed", String::as_str);
+                let what = what.map_or("the nftables rules were changed", String::as_str);
                 self.warnings.raise(
                     "fight",
                     format!(
-                        "another program changes this host's packet path again and again (last: {what})"
+                        "another program keeps changing onemac's interfaces or rules on this host (last \
+                         change: {what})"
                     ),
                     format!(
-                        "find it with `nft monitor` and `ip monitor` and stop it; this host gives its slices up \
-                         until nothing was changed for {} seconds",
+                        "find the program with `nft monitor` and `ip monitor`, and stop it; the other hosts \
+                         serve this host's clients until there has been no change for {} seconds",
                         FIGHT.1.as_secs()
                     ),
                 );
@@ -508,15 +514,15 @@ fn refuses_ipv6(ServiceDevice { name, mtu, .. }: &ServiceDevice) -> Option<Probl
         // Below this MTU the kernel disables IPv6 on a device (RFC 8200, 5).
         _ if *mtu < IPV6_MTU => (
             format!("{name} has an MTU of {mtu}, and IPv6 needs {IPV6_MTU}"),
-            format!("ip link set {name} mtu 1500"),
+            format!("run `ip link set {name} mtu 1500`"),
         ),
         Ok(1) => (
-            format!("IPv6 is switched off on {name}, and a shared address is one of IPv6"),
-            format!("sysctl -w {setting}=0"),
+            format!("IPv6 is disabled on {name}, but the cluster has an IPv6 VIP"),
+            format!("run `sysctl -w {setting}=0`"),
         ),
         _ => return None,
     };
-    Some(Problem::new(what, format!("{first}, then put its IPv6 address back")))
+    Some(Problem::new(what, format!("{first}, then restore the interface's IPv6 address")))
 }
 
 async fn news(events: &mut Option<Events>, of: &[u32], named: &[&str]) -> bool {
@@ -543,7 +549,8 @@ pub(super) async fn servers_device(links: &Links, gateway: &Gateway) -> Result<S
     match links.by_name(&gateway.device).await? {
         Some(device) => device.service(),
         None => Err(failed!(
-            "there is no device {} on this host, on which `gateway` in the definition has the real servers",
+            "there is no interface {} on this host, but `gateway` in the config file names it as the \
+             interface of the real servers",
             gateway.device
         )),
     }

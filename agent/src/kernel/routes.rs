@@ -146,7 +146,10 @@ impl Links {
         let _alone = self.alone().await;
         let routes =
             self.handle().route().get(all).execute().try_filter(|route| std::future::ready(keep(route)));
-        routes.try_collect().await.map_err(|error| netlink_failure("list the routes", &error, "see ip route"))
+        routes
+            .try_collect()
+            .await
+            .map_err(|error| netlink_failure("list the routes", &error, "check `ip route`"))
     }
 
     async fn routes_of_instance(&self) -> Result<BTreeSet<Route>> {

@@ -111,7 +111,8 @@ impl Changed {
             }
             let dotted = |path: &str| path.replace('/', ".");
             tracing::info!(
-                "{} is {value}: the agent sets it on each other device instead, one by one",
+                "{} is {value}, which would also apply to onemac's interface; setting it on each of the \
+                 other interfaces instead",
                 dotted(all)
             );
             for path in each_device(all)? {
@@ -181,11 +182,17 @@ impl Changed {
             match read(&former.path) {
                 // The kernel has then set the value for each device, and it is no longer the agent's.
                 Ok(_) if !former.forwarded && forwards_on_all(&former.path) => {
-                    tracing::info!("this host forwards on all devices now: the agent leaves {}", former.path);
+                    tracing::info!(
+                        "forwarding is now enabled on all interfaces, so {} is not restored",
+                        former.path
+                    );
                 }
                 Ok(value) if value == former.now => failure = failure.and(write(&former.path, former.was)),
                 Ok(value) => {
-                    tracing::info!("another program has set {} to {value}: the agent leaves it", former.path);
+                    tracing::info!(
+                        "another program has set {} to {value}, so it is not restored",
+                        former.path
+                    );
                 }
                 // The device is gone, and its settings with it.
                 Err(_) => {}
@@ -209,16 +216,17 @@ impl Changed {
 /// Moves a broken file aside and keeps it for the operator.
 fn put_aside(file: &Path, error: &serde_json::Error, warnings: &Warnings) -> Result<()> {
     let aside = file.with_extension("json.broken");
-    fs::rename(file, &aside).map_err(cannot!("put {} aside", file.display()))?;
+    fs::rename(file, &aside).map_err(cannot!("rename the damaged file {}", file.display()))?;
     warnings.raise(
         "sysctls",
         format!(
-            "the agent cannot read the former kernel settings in {} ({error}), so it cannot restore what an earlier \
-             agent changed",
+            "cannot read the saved sysctl values in {} ({error}), so the sysctls that an earlier agent \
+             changed cannot be restored",
             file.display()
         ),
         format!(
-            "check {}, the settings that docs/sysctls.md lists, and /etc/sysctl.d; then restart the agent",
+            "compare the sysctls in docs/reference/sysctls.md with {} and /etc/sysctl.d, then restart the \
+             agent",
             aside.display()
         ),
     );
@@ -234,8 +242,8 @@ pub fn ensure_forwards(device: &str, vips: &[IpAddr]) -> Result<()> {
         let is_needed = vips.iter().any(|vip| vip.is_ipv4() == is_v4);
         if is_needed && read(&format!("net/{version}/conf/{device}/forwarding"))? == 0 {
             return Err(failed!(
-                "this host is to be its clients' router (`router: true`), and does not forward: sysctl -w net.{all}=1, and \
-                 write it to /etc/sysctl.d"
+                "`router: true` is set, but IP forwarding is disabled on this host; run `sysctl -w \
+                 net.{all}=1` and add the setting to /etc/sysctl.d"
             ));
         }
     }
@@ -282,7 +290,7 @@ fn was(setting: &Sysctl, own: u32) -> String {
 /// Returns the present value if the kernel does not act as wanted.
 fn unmet(setting: &Sysctl) -> Result<Option<u32>> {
     if setting.optional && !Path::new("/proc/sys").join(&setting.path).exists() {
-        tracing::debug!("{} is not there: left alone", setting.path);
+        tracing::debug!("{} does not exist; skipping it", setting.path);
         return Ok(None);
     }
     let own = read(&setting.path)?;
@@ -300,7 +308,7 @@ fn write_checked(setting: &Sysctl) -> Result<()> {
     }
     let in_the_way = setting.combined_with.as_deref().unwrap_or(&setting.path).replace('/', ".");
     Err(failed!(
-        "{in_the_way} overrides {}, which must act as {}: {}; change it with sysctl -w",
+        "{in_the_way} overrides {}, which must be {} ({}); change it with `sysctl -w`",
         setting.path.replace('/', "."),
         setting.value,
         setting.reason
@@ -319,7 +327,7 @@ pub(super) fn number(file: &fs::File) -> io::Result<u32> {
     let mut bytes = [0; 32];
     let length = file.read_at(&mut bytes, 0)?;
     let text = String::from_utf8_lossy(&bytes[..length]);
-    text.trim().parse().map_err(|_| io::Error::other(format!("it holds `{}`, not a number", text.trim())))
+    text.trim().parse().map_err(|_| io::Error::other(format!("expected a number, found `{}`", text.trim())))
 }
 
 fn write(path: &str, value: u32) -> Result<()> {

@@ -29,12 +29,10 @@ pub fn run(wanted: Wanted, hosts: Vec<IpAddr>) -> Trial {
     // The thread never leaves the new namespace, so it must be one of its own.
     let tried = thread::spawn(move || match unshare(CloneFlags::CLONE_NEWNET) {
         Ok(()) => within(wanted, &hosts),
-        Err(Errno::EPERM) => Trial::NotTried("run it as root".into()),
-        Err(error) => {
-            Trial::NotTried(format!("this machine allows no network namespace of its own: {error}"))
-        }
+        Err(Errno::EPERM) => Trial::NotTried("this needs root".into()),
+        Err(error) => Trial::NotTried(format!("cannot create a network namespace: {error}")),
     });
-    tried.join().unwrap_or_else(|_| Trial::NotTried("the trial itself has failed".into()))
+    tried.join().unwrap_or_else(|_| Trial::NotTried("the test itself failed".into()))
 }
 
 fn within(wanted: Wanted, hosts: &[IpAddr]) -> Trial {
@@ -44,7 +42,7 @@ fn within(wanted: Wanted, hosts: &[IpAddr]) -> Trial {
     };
     let run_dir = std::env::temp_dir().join(format!("onemac-trial-{}", std::process::id()));
     if let Err(error) = std::fs::create_dir(&run_dir) {
-        return Trial::NotTried(format!("cannot make {}: {error}", run_dir.display()));
+        return Trial::NotTried(format!("cannot create {}: {error}", run_dir.display()));
     }
     if let Some(error) = wanted.router.then(sysctl::forward_all).and_then(Result::err) {
         return Trial::NotTried(error.to_string());
@@ -53,7 +51,7 @@ fn within(wanted: Wanted, hosts: &[IpAddr]) -> Trial {
         let below = wanted.gateway.as_ref().map(|gateway| gateway.device.as_str());
         for (n, device) in [wanted.device.as_str()].into_iter().chain(below).enumerate() {
             if let Err(error) = make_device(device, &format!("far-end{n}")).await {
-                return Trial::NotTried(format!("cannot make a veth device to try it on: {error}"));
+                return Trial::NotTried(format!("cannot create a veth interface for the test: {error}"));
             }
         }
         match Kernel::bring_up(wanted, Xdp::Off, &run_dir, false, hosts, Warnings::default()).await {

@@ -66,14 +66,14 @@ impl WayBack {
                     Some(format!("{device} has no link-local address (fe80::)"))
                 }
                 (had, now) if had.default_route && !now.default_route => {
-                    Some(format!("this host has lost its default route of {name}"))
+                    Some(format!("this host has lost its {name} default route"))
                 }
                 _ => None,
             };
             self.lost[place(version)].store(lost.is_some(), Ordering::Relaxed);
-            let what = lost.map(|lost| format!("{lost}, so it cannot answer all {name} clients"));
-            let advice = "put it back (compare `ip address` and `ip route` with another host's), or restart this host's network; \
-                          if a route or an address was removed on purpose, run `onemac restart`";
+            let what = lost.map(|lost| format!("{lost}, so it cannot reply to all {name} clients"));
+            let advice = "restore it (compare `ip address` and `ip route` with another host), or restart this host's \
+                 networking; if you removed it on purpose, run `onemac restart`";
             warnings.set(&format!("way back of {name}"), what, advice);
         }
     }

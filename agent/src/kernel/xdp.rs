@@ -48,7 +48,7 @@ pub struct Told {
 impl Front {
     /// Loads the program, if the definition asks for one. The second part belongs to the thread that changes the rules.
     pub fn load(mode: Mode, warnings: Warnings) -> (Self, Sieve) {
-        let advice = "the rules drop other hosts' packets, at a higher price";
+        let advice = "nftables drops the other hosts' packets instead, which uses more CPU";
         let load = || Reject::load().map_err(|error| warnings.raise(XDP, error.to_string(), advice)).ok();
         let (reject, program) = (mode != Mode::Off).then(load).flatten().unzip();
         (Front { mode, program, standing: OFF.into(), refused_by: 0.into(), warnings }, Sieve(reject))
@@ -82,8 +82,12 @@ impl Front {
         }
         if device.xdp.is_some_and(|there| !is_ours(there.program)) {
             if self.program.is_some() {
-                let what = format!("{} has an XDP program of somebody else", device.name);
-                self.warnings.raise(XDP, what, "write `xdp: off`, or remove it: ip link set DEVICE xdp off");
+                let what = format!("another program has attached an XDP program to {}", device.name);
+                self.warnings.raise(
+                    XDP,
+                    what,
+                    "set `xdp: off`, or detach that program with `ip link set INTERFACE xdp off`",
+                );
             }
             return OFF;
         }
@@ -104,12 +108,16 @@ impl Front {
             Err(errno) => {
                 self.refused_by.store(device.index, Relaxed);
                 if self.mode == Mode::Auto {
-                    tracing::info!("the driver of {} takes no XDP program: {}", device.name, errno.desc());
+                    tracing::info!("the driver of {} does not support XDP: {}", device.name, errno.desc());
                     return OFF;
                 }
                 let (mode, why) = (self.mode.as_str(), errno.desc());
-                let what = format!("{} takes no XDP program (`xdp: {mode}`): {why}", device.name);
-                self.warnings.raise(XDP, what, "write `xdp: auto`; until then the rules alone drop packets");
+                let what = format!("cannot attach the XDP program to {} (`xdp: {mode}`): {why}", device.name);
+                self.warnings.raise(
+                    XDP,
+                    what,
+                    "set `xdp: auto`; until then, nftables alone drops the other hosts' packets",
+                );
                 OFF
             }
         }
@@ -121,7 +129,7 @@ pub async fn detach(links: &Links, device: &Device) {
     let Some(there) = device.xdp.filter(|there| is_ours(there.program)) else { return };
     let mode = if there.native { NATIVE } else { GENERIC };
     if let Err(errno) = links.set_xdp(device.index, -1, mode).await {
-        tracing::warn!("cannot take the XDP program off {}: {}", device.name, errno.desc());
+        tracing::warn!("cannot detach the XDP program from {}: {}", device.name, errno.desc());
     }
 }
 
@@ -160,7 +168,7 @@ impl Sieve {
         if let Some(reject) = &mut self.0
             && let Err(error) = act(reject)
         {
-            tracing::error!("{error}; it is not used any more");
+            tracing::error!("{error}; XDP is now disabled");
             self.0 = None;
         }
     }

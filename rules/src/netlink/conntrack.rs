@@ -181,7 +181,12 @@ pub(super) fn let_go(socket: &mut Socket, vips: &[IpAddr], servers: &[Lost]) -> 
         let header = [len.to_ne_bytes(), (CTA_TUPLE_ORIG | NESTED).to_ne_bytes()].concat();
         let message = [&[*family, 0, 0, 0], &header[..], original].concat();
         // An entry that has expired meanwhile is no error.
-        socket.tell("let a client of a real server go", Object::Conntrack, DELETE, &message)?;
+        socket.tell(
+            "delete the conntrack entry of a real server's client",
+            Object::Conntrack,
+            DELETE,
+            &message,
+        )?;
     }
     Ok(found.len())
 }

@@ -31,15 +31,13 @@ pub enum Error {
         what: String,
     },
     /// The service device is not there.
-    #[error("there is no network device \"{device}\"; name an existing one as `interface:` of this host")]
+    #[error("there is no interface \"{device}\"; set `interface` of this host to an existing one")]
     NoDevice {
         /// Its name.
         device: String,
     },
     /// The service device is down: it carries no frames, so no renewals either.
-    #[error(
-        "cannot renew the lease: network device \"{device}\" is down; set it up with `ip link set {device} up`"
-    )]
+    #[error("cannot renew the lease: interface \"{device}\" is down; run `ip link set {device} up`")]
     DeviceDown {
         /// Its name.
         device: String,
@@ -78,7 +76,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The answer cannot be received.
-    #[error("cannot receive the kernel's answer to \"{what}\": {source}")]
+    #[error("cannot receive the kernel's reply to \"{what}\": {source}")]
     Receive {
         /// The request.
         what: String,
@@ -87,29 +85,28 @@ pub enum Error {
     },
     /// The answers did not fit into the receive buffer.
     #[error(
-        "the kernel's answers to \"{what}\" were lost; it is not known whether it was done: verify, and \
-         install again if needed"
+        "the kernel's replies to \"{what}\" were lost, so the result is unknown; the rules must be verified"
     )]
     Lost {
         /// The request.
         what: String,
     },
     /// The kernel did not answer.
-    #[error("the kernel did not answer \"{what}\"; it is not known whether it was done")]
+    #[error("the kernel did not reply to \"{what}\", so the result is unknown")]
     NoAnswer {
         /// The request.
         what: String,
     },
     /// The kernel's answer could not be parsed.
-    #[error("cannot understand the kernel's answer to \"{what}\"; libnftnl may be too old for this kernel")]
+    #[error("cannot parse the kernel's reply to \"{what}\"; libnftnl may be too old for this kernel")]
     Unreadable {
         /// The request.
         what: String,
     },
     /// Others commit faster than the ruleset can be read.
     #[error(
-        "the kernel's rulesets kept changing while they were read, {attempts} times in a row; find the \
-         program that does it with `nft monitor`"
+        "the nftables ruleset changed while it was being read, {attempts} times in a row; find the program \
+         that changes it with `nft monitor`"
     )]
     Unsteady {
         /// Number of attempts.
@@ -117,8 +114,8 @@ pub enum Error {
     },
     /// The kernel accepted the ruleset, but something else was read back.
     #[error(
-        "the kernel holds something else than was just installed: {}; another program may manage the \
-         tables of that name (`nft monitor` shows which)",
+        "the nftables rules differ from those that were just installed: {}; another program may manage \
+         tables with the same name (`nft monitor` shows which)",
         first(differences)
     )]
     NotAsInstalled {
@@ -127,14 +124,15 @@ pub enum Error {
     },
     /// A change from or to services that are not the installed ones.
     #[error(
-        "cannot change the slices of service \"{service}\": it is not among those installed; install anew"
+        "cannot change the slices of service \"{service}\", which has no rules installed; the rules must be \
+         reinstalled"
     )]
     OtherServices {
         /// Its name.
         service: String,
     },
     /// A name that cannot be passed to the kernel.
-    #[error("\"{name}\" cannot be a name in the kernel: it has a zero byte or is too long")]
+    #[error("\"{name}\" is not a valid nftables name: it contains a zero byte or is too long")]
     BadName {
         /// The name.
         name: String,
@@ -175,8 +173,8 @@ pub(crate) fn refused(object: Object, what: String, errno: Errno) -> Error {
         (Object::Table, Errno::EOPNOTSUPP | Errno::EAFNOSUPPORT) => Error::Unsupported {
             what,
             errno,
-            needs: "the kernel needs the netdev family of nf_tables (CONFIG_NF_TABLES_NETDEV), and where TCP \
-                    connections are followed the inet family (CONFIG_NF_TABLES_INET)",
+            needs: "the kernel needs the netdev and inet families of nf_tables (CONFIG_NF_TABLES_NETDEV, \
+                 CONFIG_NF_TABLES_INET)",
         },
         (Object::Chain, _) if not_there => Error::Unsupported {
             what,
@@ -201,34 +199,35 @@ pub(crate) fn refused(object: Object, what: String, errno: Errno) -> Error {
         (Object::InetRules, Errno::EOPNOTSUPP | Errno::ENOENT) => Error::Unsupported {
             what,
             errno,
-            needs: "the kernel needs route look-ups (CONFIG_NFT_FIB_INET) and, to follow TCP connections, conntrack \
-                    (CONFIG_NF_CONNTRACK, CONFIG_NFT_CT)",
+            needs: "the kernel needs route lookups (CONFIG_NFT_FIB_INET) and, to track TCP connections, \
+                 conntrack (CONFIG_NF_CONNTRACK, CONFIG_NFT_CT)",
         },
         (_, Errno::EBUSY) => Error::Rejected {
             what,
             errno,
-            advice: "another program holds it: try again, or stop that program",
+            advice: "another program owns it; try again, or stop that program",
         },
         (Object::Rules, Errno::EOPNOTSUPP) => Error::Unsupported {
             what,
             errno,
-            needs: "the kernel needs the expressions of this rule (CONFIG_NFT_HASH and nf_tables itself)",
+            needs: "the kernel needs the expressions of this rule (CONFIG_NFT_HASH, CONFIG_NFT_NUMGEN, \
+                 CONFIG_NFT_FWD_NETDEV)",
         },
         (Object::Elements | Object::Rules | Object::Set, Errno::ENOENT) => Error::Rejected {
             what,
             errno,
-            advice: "the tables are not as this agent left them: install them again",
+            advice: "another program has changed the tables, so they must be reinstalled",
         },
         (_, Errno::ENOMEM) => {
             Error::Rejected { what, errno, advice: "the kernel is out of memory: try again" }
         }
         (Object::Elements, Errno::ENFILE) => {
-            Error::Rejected { what, errno, advice: "the set is full: install the tables again" }
+            Error::Rejected { what, errno, advice: "the set is full, so the tables must be reinstalled" }
         }
         _ => Error::Rejected {
             what,
             errno,
-            advice: "this is not expected: please report it with the kernel's version",
+            advice: "this is unexpected; please report it together with the kernel version",
         },
     }
 }

@@ -434,7 +434,7 @@ pub(crate) fn generation(socket: &mut Socket) -> Result<u32, Error> {
     let mut generation = None;
     let home = Home { family: Family::Netdev, table: "" };
     socket.ask(
-        "read the generation of the rulesets",
+        "read the generation of the ruleset",
         libc::NFT_MSG_GETGEN,
         home,
         0,
@@ -455,7 +455,7 @@ pub(crate) fn generation(socket: &mut Socket) -> Result<u32, Error> {
             }
         },
     )?;
-    generation.ok_or_else(|| Error::Unreadable { what: "read the generation of the rulesets".into() })
+    generation.ok_or_else(|| Error::Unreadable { what: "read the generation of the ruleset".into() })
 }
 
 /// # Safety

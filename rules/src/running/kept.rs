@@ -116,7 +116,7 @@ impl Netfilter {
             let absent = elements.into_values().filter(|element| !there.contains_key(&element.key));
             new.push((map, absent.collect::<Vec<_>>()));
         }
-        self.add("remember what other hosts know of connections", home, &new)
+        self.add("store the connections that other hosts have reported", home, &new)
     }
 }
 

@@ -27,7 +27,7 @@ impl Plan<'_> {
                 let Some(is_for) = self.is_for(service, is_ip4) else { continue };
                 let is_this = Statement::Compare(Expr::Protocol, Op::Eq, protocol);
                 rules.push(rule(
-                    "A service that takes everything for its addresses.",
+                    "A service that has all ports of its VIPs.",
                     "the address says which service",
                     vec![is_for, is_this, goto(&service.address_chain())],
                 ));
@@ -44,14 +44,22 @@ impl Plan<'_> {
         let chain = |service: &Service| {
             let error = |error: &Vec<Statement>| {
                 let to = [error.clone(), vec![goto(&service.errors_chain())]].concat();
-                rule("An error comes from any router: the packet that it quotes tells the client.", "", to)
+                rule(
+                    "An ICMP error can come from any router, so the quoted packet identifies the client.",
+                    "",
+                    to,
+                )
             };
             let mut rules: Vec<Rule> = errors.iter().map(error).collect();
-            rules.push(rule("All else by its source.", "", vec![goto(&service.chain())]));
+            rules.push(rule(
+                "Hash all other packets by their source address.",
+                "",
+                vec![goto(&service.chain())],
+            ));
             chain(
                 &service.address_chain(),
                 "everything for some addresses",
-                "All packets for its addresses.",
+                "All packets for the service's VIPs.",
                 rules,
             )
         };

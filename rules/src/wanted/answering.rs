@@ -105,8 +105,10 @@ impl Plan<'_> {
                 .filter(|(key, _)| is_this(key))
                 .map(|(key, to)| (key.clone(), to.clone()))
                 .collect();
-            let about =
-                ("services by their servers", "The same by address, where several services have a port.");
+            let about = (
+                "services by their servers",
+                "Services by real server address, for ports that several services use.",
+            );
             let size = SERVERS.max((elements.len() as u32).next_power_of_two());
             Set { size: Some(size), ..verdicts(name, key, about, elements) }
         };
@@ -119,14 +121,15 @@ impl Plan<'_> {
             let (saddr, map) =
                 if of.is_v4 { (Field::IpSaddr, ANSWERING4) } else { (Field::Ip6Saddr, ANSWERING6) };
             rule(
-                "By the server.",
+                "Look up the service by the real server's address.",
                 "",
                 vec![Statement::Vmap(Expr::FieldPair(saddr, Field::ThSport), map.into())],
             )
         };
-        let last = rule("Whoever knows the connection takes it.", "", vec![goto(self.if_known())]);
+        let last =
+            rule("Only the host that knows the connection accepts it.", "", vec![goto(self.if_known())]);
         let rules = self.versions().map(one).chain([last]).collect();
-        let why = "Answers from a port that the servers of several services have.";
+        let why = "Replies from a port that the real servers of several services use.";
         self.shares_ports().then(|| chain(BY_SERVER, "answers, by the server", why, rules))
     }
 }

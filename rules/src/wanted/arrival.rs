@@ -29,7 +29,9 @@ impl Plan<'_> {
             data: None,
             filled: Filled::ByCommits,
             comment: "devices of this host's own containers and the like; the agent keeps it".into(),
-            why: "Devices behind which there is nobody but what reaches this host alone.".into(),
+            why: "Interfaces of local containers, VMs and VPN peers, which cannot reach other hosts \
+                 directly."
+                .into(),
             elements: self.inside(),
         });
         sets.extend(self.probed("to the input rules"));
@@ -44,13 +46,14 @@ impl Plan<'_> {
                 "arrival",
                 Hook { place: Place::Prerouting, priority: RAW },
                 "the shared addresses are served on one device only",
-                "Before conntrack: need it know, and by which device did it come?",
+                "Before conntrack: exempt packets from tracking, and check their input interface.",
                 self.untracked_in().into_iter().chain(self.other_devices()).collect(),
             ),
             chain(
                 OTHER_DEVICE,
                 "for a shared address, not judged by slice and lease",
-                "For a shared address, by another device: other hosts may be reached by it as well.",
+                "Packets for a VIP that arrive on another interface, where other hosts may receive them \
+                 too.",
                 self.other_device(),
             ),
         ];
@@ -58,6 +61,7 @@ impl Plan<'_> {
         chains.extend(self.connections());
         chains.extend(self.tracked.then(|| self.known()));
         chains.extend(self.untracked_out());
+        chains.extend(self.untracked_local());
         chains.extend(self.marking());
         chains.extend(self.answers_known());
         chains.extend(self.nat_chains());
@@ -81,7 +85,7 @@ impl Plan<'_> {
 
     fn other_device(&self) -> Vec<Rule> {
         let mut rules = vec![rule(
-            "The host's own use.",
+            "Local clients and health checks.",
             "",
             vec![is(Expr::InputName, Value::Name(LOOPBACK.into())), accept()],
         )];
@@ -104,12 +108,12 @@ impl Plan<'_> {
         rules.extend(self.containers_of_one_writer(&is_own));
         rules.extend([
             rule(
-                "This host's own containers, if the answer goes back the same way.",
+                "Local containers, if the reply is routed through the same interface.",
                 "own containers",
                 is_own.into_iter().chain([accept()]).collect(),
             ),
             rule(
-                "Any other device may be on the same wire, or on another with several hosts.",
+                "Any other interface may lead to a network on which several hosts receive the packet.",
                 "by another device",
                 vec![Statement::Counter, drop()],
             ),
@@ -125,12 +129,12 @@ impl Plan<'_> {
         let about_vips = || Statement::In(Expr::Field(Field::ArpDaddrIp), VIPS4.into());
         let asked = vec![
             rule(
-                "The shared device answers what comes here, under the lease.",
+                "Only the macvlan interface answers ARP requests for a VIP.",
                 "",
                 vec![is(Expr::InputName, Value::Name(self.wanted.device.clone())), about_vips(), drop()],
             ),
             rule(
-                "Nobody else answers, or learns of those who claim the address.",
+                "No other interface may answer for a VIP.",
                 "by another device",
                 vec![
                     Statement::Compare(Expr::InputName, Op::Ne, self.shared_device()),
@@ -141,7 +145,7 @@ impl Plan<'_> {
             ),
         ];
         let said = vec![rule(
-            "Guard: a shared address is never announced with another MAC, by no device.",
+            "Guard: no interface may announce a VIP with another MAC address.",
             "guard: wrong MAC announced",
             vec![
                 Statement::In(Expr::Field(Field::ArpSaddrIp), VIPS4.into()),
@@ -160,14 +164,14 @@ impl Plan<'_> {
                     "asked",
                     Hook { place: Place::ArpInput, priority: 0 },
                     "one device answers for the shared addresses",
-                    "Every ARP packet in, on all devices.",
+                    "Every incoming ARP packet, on all interfaces.",
                     asked,
                 ),
                 hooked(
                     "said",
                     Hook { place: Place::ArpOutput, priority: 0 },
                     "the shared addresses have one MAC",
-                    "Every ARP packet that the kernel sends, on all devices.",
+                    "Every ARP packet that the kernel sends, on all interfaces.",
                     said,
                 ),
             ],
@@ -183,7 +187,7 @@ impl Plan<'_> {
                 Statement::In(Expr::Field(address), vips.into()),
                 goto(OTHER_DEVICE),
             ];
-            let why = "What comes by the service device has been judged there.";
+            let why = "Packets from the service interface have already passed the slice lookup.";
             rule(why, "", perhaps.into_iter().chain(judge).collect())
         };
         let mut rules = Vec::new();
@@ -207,12 +211,12 @@ impl Plan<'_> {
         let mut sets = Vec::new();
         if !self.vips4.is_empty() {
             let vips = self.vips4.iter().map(|a| Key::Ipv4(*a)).collect();
-            let why = "The shared IPv4 addresses; sets belong to one table.";
+            let why = "The IPv4 VIPs. Each table needs its own copy of the set.";
             sets.push(fixed(VIPS4, KeyType::Ipv4, vips, "shared IPv4 addresses", why));
         }
         if !self.vips6.is_empty() {
             let vips = self.vips6.iter().map(|a| Key::Ipv6(*a)).collect();
-            let why = "The shared IPv6 addresses; sets belong to one table.";
+            let why = "The IPv6 VIPs. Each table needs its own copy of the set.";
             sets.push(fixed(VIPS6, KeyType::Ipv6, vips, "shared IPv6 addresses", why));
         }
         sets
@@ -229,7 +233,7 @@ fn to_test_client(client: &IpAddr) -> Rule {
         IpAddr::V6(v6) => is(Expr::Field(Field::Ip6Daddr), Value::Ipv6(*v6)),
     };
     rule(
-        "The agent asks real servers in the name of a client that there is not, and has seen the answer on the device.",
+        "Replies to the agent's probes of real servers, which it has already read from the interface.",
         "answers to the agent's test client",
         vec![is_this, drop()],
     )

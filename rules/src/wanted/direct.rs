@@ -125,7 +125,7 @@ impl Plan<'_> {
                 let ports = service.ports.iter().flatten().map(|(protocol, port)| {
                     Key::RawPair(vec![protocol.number()], port.to_be_bytes().to_vec())
                 });
-                let why = "The same for packets that ICMP errors quote.";
+                let why = "The same, for the packets that ICMP errors quote.";
                 let set = fixed(
                     &quoted_set(service, &version),
                     key,
@@ -167,7 +167,7 @@ impl Plan<'_> {
                 ]
             };
             let elements = forward.servers.iter().flat_map(elements).collect();
-            let why = "Real servers by the numbers that connections remember.";
+            let why = "Real servers, by the numbers that are stored for connections.";
             let set =
                 verdicts(&forward.own("servers"), KeyType::Mark, ("real servers by number", why), elements);
             sets.push(Set { size: Some(SERVERS), ..set });
@@ -200,7 +200,7 @@ impl Plan<'_> {
         rules.extend(self.by_address(chosen, error, quoted, quoted_set));
         for version in self.versions() {
             rules.push(rule(
-                "An error about what a real server has sent: it must learn how much the path takes.",
+                "An ICMP error about a real server's packet. The server needs it for path MTU discovery.",
                 "the quoted port says which service",
                 error(&version)
                     .into_iter()
@@ -214,7 +214,7 @@ impl Plan<'_> {
 
     /// The chains for `direct`, and `as_own`, the rules by which packets are delivered here.
     pub(super) fn direct_chains(&self, as_own: Vec<Rule>) -> Vec<Chain> {
-        let why = "What is served on this host itself.";
+        let why = "Packets that this host serves itself.";
         let mut chains = vec![chain(HERE, "served here", why, as_own)];
         for forward in self.forwards(Forwarding::Direct) {
             chains.push(self.direct(forward));
@@ -223,16 +223,17 @@ impl Plan<'_> {
             let mut errors: Vec<Rule> = Vec::new();
             if let Some(to_all) = &to_all {
                 let limit = Statement::Limit((COPIED_ERRORS / forward.servers.len() as u32).max(1));
-                let why = "Nobody is to make many packets of one: what is beyond that goes by the slots.";
+                let why =
+                    "The rate limit prevents amplification. Errors above it are sent to one server only.";
                 errors.push(rule(why, "", vec![limit, goto(&to_all.name)]));
             }
             chains.extend(to_all);
             for version in self.versions() {
                 let to = self.by_slot(forward, &version, version.quoted);
-                errors.push(rule("By the client.", "", vec![version.is_this(), to]));
+                errors.push(rule("Hash the client's address.", "", vec![version.is_this(), to]));
             }
             errors.push(no_server());
-            let why = "Errors about what a real server of this service has sent.";
+            let why = "ICMP errors about packets from this service's real servers.";
             chains.push(chain(&forward.own("direct_errors"), "errors, to the real servers", why, errors));
             chains.extend(forward.servers.iter().flat_map(|server| self.direct_server(forward, server)));
         }
@@ -247,7 +248,7 @@ impl Plan<'_> {
         });
         for (version, map) in self.connection_maps().chain(inherited) {
             rules.push(rule(
-                "A connection stays with its server, whatever has become of the slots since it began.",
+                "A connection stays with its server, even if the slots have changed since it began.",
                 "a known connection",
                 vec![
                     version.is_this(),
@@ -260,10 +261,14 @@ impl Plan<'_> {
         rules.extend(forward.remembered_client());
         for version in self.versions() {
             let to = self.by_slot(forward, &version, version.source);
-            rules.push(rule("All others by the client.", "a new client", vec![version.is_this(), to]));
+            rules.push(rule(
+                "Choose the server for all other packets by hashing the client.",
+                "a new client",
+                vec![version.is_this(), to],
+            ));
         }
         rules.push(no_server());
-        let why = "A service that goes on to real servers, which answer their clients themselves.";
+        let why = "A service with direct routing: its real servers reply to clients directly.";
         chain(&forward.own("direct"), "to the real servers", why, rules)
     }
 
@@ -281,22 +286,22 @@ impl Plan<'_> {
                 Statement::SetMac(Field::EtherSaddr, from),
                 Statement::CopyBack,
             ];
-            rule("It may be this one's connection.", "", statements)
+            rule("The connection may be on this server.", "", statements)
         };
         let mut rules: Vec<Rule> = forward.servers.iter().filter_map(way).map(copy).collect();
         let here = forward.servers.iter().any(|server| server.at == ServerPlace::Here);
         if rules.is_empty() || rules.len() == 1 && !here {
             return None;
         }
-        rules.push(rule("Or this host's.", "", vec![if here { goto(HERE) } else { drop() }]));
+        rules.push(rule("It may also be on this host.", "", vec![if here { goto(HERE) } else { drop() }]));
         let why =
-            "Errors go to every server: their connections have begun before the slots were what they are.";
+            "Copy ICMP errors to every server, because a connection may be older than the current slots.";
         Some(chain(&forward.own("errors_to_all"), "errors, to every real server", why, rules))
     }
 
     /// Rules for a slice that goes to another director: TCP connections that this host serves itself stay here.
     pub(super) fn connections_here(&self, service: &Service) -> Vec<Rule> {
-        let why = "Which server a connection has, if it is known.";
+        let why = "Look up the server of a known connection.";
         let mut rules: Vec<Rule> = self
             .connection_maps()
             .map(|(of, map)| {
@@ -308,7 +313,7 @@ impl Plan<'_> {
         for server in servers.filter(|server| server.at == ServerPlace::Here) {
             for id in [server.id, server.id | CLOSING] {
                 let is_it = Statement::Compare(Expr::Mark, Op::Eq, Value::Number(id));
-                let why = "Connections that live on this host stay.";
+                let why = "Connections on this host stay here.";
                 rules.push(rule(why, "this host itself", vec![is_it, goto(&service.own(MOVING))]));
             }
         }
@@ -331,7 +336,8 @@ impl Plan<'_> {
         let (mut new, mut begins, mut ends) = (Vec::new(), Vec::new(), Vec::new());
         if server.at == ServerPlace::Here && self.tracked {
             new.push(rule(
-                "From a slice that another director had: it may live there, and conntrack says whether it lives here.",
+                "The slice came from another director, so conntrack must confirm that the connection is on \
+                 this host.",
                 "must be known here",
                 vec![Statement::Compare(Expr::Mark, Op::Eq, Value::Number(self.must_be_known())), goto(HERE)],
             ));
@@ -340,13 +346,13 @@ impl Plan<'_> {
             let [first, second] =
                 version.connections.map(|map| Statement::Forget(map.into(), version.ends(), server.id));
             new.push(rule(
-                "A new connection may have the ends of a former one, and another server.",
+                "A new connection may reuse the addresses and ports of an old one that had another server.",
                 "",
                 vec![version.is_this(), Statement::TcpOpening, Statement::Counter, first, second],
             ));
         }
         let mut stays = vec![rule(
-            "One that ends is remembered for a shorter time.",
+            "A closing connection gets a shorter timeout.",
             "",
             vec![Statement::TcpClosing, goto(&closing)],
         )];
@@ -354,7 +360,8 @@ impl Plan<'_> {
             let is_new = Statement::Compare(Expr::Mark, Op::Ne, Value::Number(server.id | CLOSING));
             let anew = Statement::Forget(map.into(), version.ends(), server.id);
             ends.push(rule(
-                "The map does not change what it has. One that is half closed may go on for long: it stays.",
+                "Map entries cannot be updated in place. A half-closed connection can last long, so its \
+                 entry stays.",
                 "",
                 vec![version.is_this(), is_new, anew],
             ));
@@ -362,21 +369,24 @@ impl Plan<'_> {
         new.extend(forward.remember_client(server, self));
         stays.extend(forward.remember_client(server, self));
         let is_tcp = Statement::Compare(Expr::L4Proto, Op::Eq, TCP);
-        new.push(rule("Connections are remembered.", "", vec![is_tcp, goto(&beginning)]));
+        new.push(rule("Store the connection's server.", "", vec![is_tcp, goto(&beginning)]));
         let last = match server.at {
-            ServerPlace::Here => {
-                rule("This host itself.", "", vec![Statement::Counter, Statement::SetMark(0), goto(HERE)])
-            }
+            ServerPlace::Here => rule(
+                "The real server is this host.",
+                "",
+                vec![Statement::Counter, Statement::SetMark(0), goto(HERE)],
+            ),
             ServerPlace::Mac(mac) | ServerPlace::Gone(mac) => {
-                let why = "To the server's own MAC address, in this host's own name.";
+                let why = "Send it from this host's MAC address to the server's.";
                 send(why, mac, self.wanted.device_mac)
             }
             ServerPlace::Director(mac) => {
-                let why = "To another director, which tells by the source that it is to serve.";
+                let why = "Send it to another director. The source MAC address tells it to serve the packet \
+                     itself.";
                 send(why, mac, directing_mac(self.wanted.device_mac))
             }
             ServerPlace::Unknown | ServerPlace::HereAt(_) | ServerPlace::Address { .. } => rule(
-                "Nobody answers for its address.",
+                "The server's MAC address has not been resolved.",
                 "MAC address unknown",
                 vec![Statement::Counter, drop()],
             ),
@@ -387,14 +397,17 @@ impl Plan<'_> {
             for (version, map) in self.connection_maps() {
                 let keep = Statement::Keep(map.into(), version.ends(), id, time);
                 let statements = [version.is_this(), keep].into_iter().chain(last.statements.clone());
-                rules.push(rule("It stays with this server.", "", statements.collect()));
+                rules.push(rule("The connection stays with this server.", "", statements.collect()));
             }
-            rules.push(Rule { why: "Where no map has room, it goes by the slots.".into(), ..last.clone() });
+            rules.push(Rule {
+                why: "If the maps are full, the slots choose the server.".into(),
+                ..last.clone()
+            });
         };
         let last = match server.at {
             // This host's stack knows none of the connections, and answers with a reset.
             ServerPlace::Gone(_) => rule(
-                "The server is gone: its clients are to hear of it.",
+                "The server has been removed, so its clients must get a reset.",
                 "reset by this host",
                 vec![Statement::Counter, Statement::SetMark(0), goto(HERE)],
             ),
@@ -408,19 +421,19 @@ impl Plan<'_> {
             chain(
                 &beginning,
                 "a real server, first packets of connections",
-                "The same for TCP connections whose next packet makes them last.",
+                "The same, for TCP connections that are stored when their next packet arrives.",
                 begins,
             ),
             chain(
                 &staying,
                 "a real server, connections that go on",
-                "The same for TCP connections that it has.",
+                "The same, for its existing TCP connections.",
                 stays,
             ),
             chain(
                 &closing,
                 "a real server, connections that end",
-                "The same for connections that end.",
+                "The same, for closing connections.",
                 ends,
             ),
         ]

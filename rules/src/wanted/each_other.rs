@@ -23,7 +23,8 @@ impl Plan<'_> {
         let is_one = self.wanted.serves_directors && self.forwards(Forwarding::Direct).next().is_some();
         is_one.then(|| {
             rule(
-                "Another director sends its client here as to any real server: it is served, and not forwarded again.",
+                "Another director uses this host as a real server. Serve the packet and do not forward it \
+                 again.",
                 "for this host as a real server",
                 vec![
                     // Cheaper than the address, and no client's frame has it.

@@ -16,7 +16,7 @@ impl Plan<'_> {
         rules.extend(self.announced_as_group());
         if !self.vips4.is_empty() {
             rules.push(rule(
-                "Guard: a shared address is never announced with this host's own MAC.",
+                "Guard: never announce a VIP with this host's own MAC address.",
                 "guard: wrong MAC announced",
                 vec![
                     Statement::In(Expr::Field(Field::ArpSaddrIp), VIPS4.into()),
@@ -28,7 +28,8 @@ impl Plan<'_> {
         }
         if !self.vips6.is_empty() {
             rules.push(rule(
-                "The same guard for neighbour discovery: the link-layer address in its first option.",
+                "The same guard for neighbour discovery, which has the link-layer address in its first \
+                 option.",
                 "guard: wrong MAC announced",
                 vec![
                     Statement::In(Expr::Field(Field::Icmpv6Type), ND_ANNOUNCING.into()),
@@ -44,13 +45,13 @@ impl Plan<'_> {
             ));
         }
         rules.push(self.mask_rule(
-            "The mask: no frame leaves with the shared MAC as its source, or the switch learns where it is.",
+            "Rewrite the source: a frame from the cluster MAC would teach the switch a port for it.",
         ));
         Chain {
             name: EGRESS.into(),
             hook: Some(Hook { place: Place::Egress(self.wanted.device.clone()), priority: EGRESS_PRIORITY }),
             comment: "every frame out: the switch must not learn the shared MAC".into(),
-            why: "Every frame that the service device sends, after everything else.".into(),
+            why: "Every frame that the service interface sends, after all other chains.".into(),
             rules,
         }
     }
@@ -63,11 +64,14 @@ impl Plan<'_> {
             hook: Some(Hook { place: Place::Egress(self.wanted.shared.clone()), priority: EGRESS_PRIORITY }),
             comment: "every frame out of the shared device: masked whatever the service device is called"
                 .into(),
-            why: "Every frame that the shared device sends, before it comes to the service device.".into(),
+            why: "Every frame that the macvlan interface sends, before it reaches the service interface."
+                .into(),
             rules: self
                 .announced_as_group()
                 .into_iter()
-                .chain([self.mask_rule("The mask, for when somebody renames the service device.")])
+                .chain([
+                    self.mask_rule("Rewrite the source here too, in case the service interface is renamed.")
+                ])
                 .collect(),
         })
     }

@@ -27,13 +27,13 @@ const VERSIONS: [Version; 2] = [
         set: ELSEWHERE4,
         key: KeyType::Ipv4Port,
         is: IpAddr::is_ipv4,
-        why: "IPv4 clients, and their TCP ports, whose connections are known to live on another host.",
+        why: "Addresses and ports of IPv4 clients whose connections are on another host.",
     },
     Version {
         set: ELSEWHERE6,
         key: KeyType::Ipv6Port,
         is: IpAddr::is_ipv6,
-        why: "The same of IPv6 clients.",
+        why: "The same for IPv6 clients.",
     },
 ];
 

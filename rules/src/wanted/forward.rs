@@ -175,7 +175,7 @@ impl Forward {
             data: Some(DataType::Verdict),
             filled: Filled::ByCommits,
             comment: "slots of the client space: the real server of new clients".into(),
-            why: "Which real server a new client gets: the same on every host.".into(),
+            why: "The real server for a new client. All hosts have the same map.".into(),
             elements: (0..).zip(slots).filter_map(element).collect(),
         }
     }
@@ -302,7 +302,7 @@ impl Plan<'_> {
         let chosen = self.leads(method, "", &Verdict::Accept).into_iter().filter(|(s, _)| !s.vips.is_empty());
         let set = |(service, _): (&Service, Verdict)| {
             let keys = service.port_keys().collect();
-            let why = "The ports of a service that is for some of the shared addresses.";
+            let why = "The ports of a service that uses only some of the VIPs.";
             fixed(&ports_set(service), KeyType::ProtocolPort, keys, "ports of a service", why)
         };
         chosen.map(set).collect()
@@ -322,7 +322,7 @@ impl Plan<'_> {
                 let Some(is_for) = self.is_for(service, of.is_v4) else { continue };
                 let last =
                     [is_for, Statement::In(port(&of), set(service, &of)), Statement::Verdict(to.clone())];
-                let why = "A service that is for some of the shared addresses.";
+                let why = "A service that uses only some of the VIPs.";
                 rules.push(rule(why, "", before(&of).into_iter().chain(last).collect()));
             }
         }
@@ -332,7 +332,7 @@ impl Plan<'_> {
     pub(super) fn ports_map(&self, name: &str, method: Forwarding, what: &str, here: &Verdict) -> Set {
         let ports = self.ports_to(method, what, here);
         let elements = ports.into_iter().map(|(protocol, port, to)| (Key::ProtocolPort(protocol, port), to));
-        let why = "The services that go on to real servers, by protocol and port.";
+        let why = "Services with real servers, by protocol and port.";
         verdicts(name, KeyType::ProtocolPort, ("services with real servers", why), elements.collect())
     }
 
@@ -382,11 +382,13 @@ pub(super) fn inherited_map(of: Version) -> Set {
         data: Some(DataType::Mark),
         filled: Filled::ByPackets,
         comment: "TCP connections that other hosts have".into(),
-        why: "TCP connections of other hosts that the slots would lead astray; the agent keeps it.".into(),
+        why: "Other hosts' TCP connections for which the slots would choose the wrong server. The agent \
+             fills it."
+            .into(),
         elements: Vec::new(),
     }
 }
 
 pub(super) fn no_server() -> Rule {
-    rule("There is nobody to serve it.", "no real server", vec![Statement::Counter, drop()])
+    rule("No real server is available.", "no real server", vec![Statement::Counter, drop()])
 }

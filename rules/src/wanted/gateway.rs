@@ -151,12 +151,12 @@ impl Plan<'_> {
                 IpAddr::V4(address) => Key::Ipv4(address),
                 IpAddr::V6(address) => Key::Ipv6(address),
             });
-            let why = "The addresses that real servers have as their gateway.";
+            let why = "The addresses that real servers use as their gateway.";
             sets.push(fixed(name, key, keys.collect(), "the servers' gateway", why));
         }
         let ports = self.answering_ports().into_iter();
         let elements = ports.map(|((protocol, port), to)| (Key::ProtocolPort(protocol, port), to)).collect();
-        let why = "The services by the ports from which their servers answer.";
+        let why = "Services, by the ports from which their real servers reply.";
         let about = ("services by their servers' ports", why);
         let answering = verdicts(ANSWERING, KeyType::ProtocolPort, about, elements);
         sets.push(Set { size: Some(SERVERS), ..answering });
@@ -173,10 +173,10 @@ impl Plan<'_> {
             elements: (0..self.wanted.slices).map(|n| element(leads, service, n)).collect(),
         };
         for service in self.answering() {
-            let why = "Answers by the client's slice: of another host's, no connection lives here.";
+            let why = "Replies, by the client's slice. This host has no connections in another host's slice.";
             sets.push(slices(own(ANSWERS, service), leads(self.wanted, service), service, why));
         }
-        let why = "What servers send on their own account, by the slice of where it goes.";
+        let why = "Traffic that real servers originate, by the slice of its destination.";
         sets.push(slices(OUTGOING.into(), outgoing, &self.rest, why));
         sets
     }
@@ -188,22 +188,26 @@ impl Plan<'_> {
             "gateway",
             Hook { place: Place::Ingress(gateway.device.clone()), priority: INGRESS_PRIORITY },
             "every frame of the real servers: drop what is another host's",
-            "Every frame that the device of the real servers receives.",
+            "Every frame that arrives on the real servers' interface.",
             self.for_gateway(gateway),
         )];
         for service in self.answering() {
             let by_client = |of: Version| {
                 let client = self.slice_of(destination(&of).with_port(service.affinity));
-                rule("By the client.", "", vec![of.is_this(), Statement::Vmap(client, own(ANSWERS, service))])
+                rule(
+                    "Hash the client's address.",
+                    "",
+                    vec![of.is_this(), Statement::Vmap(client, own(ANSWERS, service))],
+                )
             };
             let rules = self.versions().map(by_client).chain([unlisted()]).collect();
-            let why = "Answers of a service's real servers.";
+            let why = "Replies from a service's real servers.";
             chains.push(chain(&own(ANSWERS, service), "answers to the clients of a service", why, rules));
         }
         chains.extend(self.by_server());
         let as_own = |of: Version| {
             rule(
-                "As if it had been sent to this host alone.",
+                "Deliver it as if it had been sent to this host's own MAC address.",
                 "",
                 vec![
                     of.is_this(),
@@ -219,57 +223,65 @@ impl Plan<'_> {
                 false => (Field::Ip6Daddr, ELSEWHERE6),
             };
             let is_listed = Statement::In(Expr::FieldPair(client, Field::TcpDport), set.into());
-            rule("Connections that are known to live on another host.", "", vec![is_listed, goto(ANSWER)])
+            rule("Connections that are known to be on another host.", "", vec![is_listed, goto(ANSWER)])
         };
         let listed = self.versions().filter(|_| self.tracked).map(lives_elsewhere);
         chains.extend([
             chain(
                 INHERITED,
                 "as own, but what is known to live elsewhere is left in peace",
-                "Answers to clients whose host has died, while another host still has connections of the same slice.",
-                listed.chain([rule("Everything else is ours.", "", vec![goto(FROM_SERVER)])]).collect(),
+                "Replies to the clients of a failed host, while another host still has connections in the \
+                 same slice.",
+                listed
+                    .chain([rule("This host accepts everything else.", "", vec![goto(FROM_SERVER)])])
+                    .collect(),
             ),
             chain(
                 OPENING,
                 "may be new",
-                "What servers send on their own account, to a destination of this host's slices.",
+                "Traffic that real servers originate, to a destination in one of this host's slices.",
                 vec![
                     rule(
-                        "Of a TCP connection that lives elsewhere.",
+                        "It may belong to a TCP connection on another host.",
                         "",
                         vec![Statement::NoTcpOpening, goto(ANSWER)],
                     ),
-                    rule("Everything else is ours.", "", vec![goto(FROM_SERVER)]),
+                    rule("This host accepts everything else.", "", vec![goto(FROM_SERVER)]),
                 ],
             ),
             chain(
                 OPENED,
                 "another host's, unless it is a TCP connection that lives here",
-                "The same to other hosts' destinations.",
+                "The same, for destinations in other hosts' slices.",
                 vec![
-                    rule("Its slice may have moved on.", "", vec![Statement::NoTcpOpening, goto(ANSWER)]),
-                    rule("All else is for the owner.", "", vec![drop()]),
+                    rule(
+                        "The connection may be older than the last move of its slice.",
+                        "",
+                        vec![Statement::NoTcpOpening, goto(ANSWER)],
+                    ),
+                    rule("The owner of the slice handles everything else.", "", vec![drop()]),
                 ],
             ),
             chain(
                 ANSWER,
                 "must belong to a connection that lives here",
-                "What conntrack must know, says table inet onemac.",
+                "Packets that table inet accepts only if conntrack knows their connection.",
                 vec![rule("Conntrack decides.", "", vec![Statement::SetMark(MARK), goto(FROM_SERVER)])],
             ),
             chain(
                 FROM_SERVER,
                 "accepted: in by the servers' device",
-                "What has been accepted.",
+                "Accepted packets.",
                 self.versions().map(as_own).collect(),
             ),
             hooked(
                 "gateway_mask",
                 Hook { place: Place::Egress(gateway.shared.clone()), priority: EGRESS_PRIORITY },
                 "no switch must learn the gateway's MAC",
-                "Every frame that the gateway's own device sends: answers to who asks for it.",
+                "Every frame that the gateway's macvlan interface sends: ARP replies and neighbour \
+                 advertisements.",
                 vec![rule(
-                    "The mask, as for the shared addresses.",
+                    "Rewrite the source, as for the cluster MAC.",
                     "mask the gateway's MAC",
                     vec![
                         Statement::Compare(Expr::Field(Field::EtherSaddr), Op::Eq, Value::Mac(gateway.mac)),
@@ -284,12 +296,12 @@ impl Plan<'_> {
     fn for_gateway(&self, gateway: &Gateway) -> Vec<Rule> {
         let mut rules = vec![
             rule(
-                "What is sent to this host alone.",
+                "Frames for this host's own MAC address.",
                 "",
                 vec![Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST), accept()],
             ),
             rule(
-                "Broadcasts, and what is for other machines.",
+                "Broadcasts, and frames for other machines.",
                 "",
                 vec![
                     Statement::Compare(Expr::Field(Field::EtherDaddr), Op::Ne, Value::Mac(gateway.mac)),
@@ -297,7 +309,7 @@ impl Plan<'_> {
                 ],
             ),
             rule(
-                "Who still has the address? Every host answers, and all say the same.",
+                "Every host answers ARP requests for the gateway, with the same reply.",
                 "",
                 vec![Statement::Compare(Expr::Protocol, Op::Eq, ARP), accept()],
             ),
@@ -306,7 +318,7 @@ impl Plan<'_> {
             let asks = Statement::Compare(Expr::Field(Field::Icmpv6Type), Op::Eq, super::ND_SOLICIT);
             rules.push(rule("The same for IPv6.", "", vec![asks, accept()]));
         }
-        rules.push(rule("Under the lease.", "", vec![jump(FENCE)]));
+        rules.push(rule("Only while the lease is valid.", "", vec![jump(FENCE)]));
         for of in self.versions() {
             let (field, set, client) = match of.is_v4 {
                 true => (Field::IpDaddr, GATEWAYS4, SOURCE4),
@@ -314,20 +326,20 @@ impl Plan<'_> {
             };
             let whose = self.slice_of(client.by_address(self.rest.affinity));
             rules.push(rule(
-                "For the gateway itself, such as a ping: one host answers.",
+                "One host replies to packets for the gateway itself, such as a ping.",
                 "",
                 vec![Statement::In(Expr::Field(field), set.into()), Statement::Vmap(whose, OUTGOING.into())],
             ));
         }
         for error in self.icmp_errors() {
-            rules.push(rule("Errors about a connection.", "", vec![error, goto(self.if_known())]));
+            rules.push(rule("ICMP errors about a connection.", "", vec![error, goto(self.if_known())]));
         }
         for of in self.versions() {
             let whole = if of.is_v4 { WHOLE4 } else { WHOLE6 };
             let to = self.slice_of(destination(&of).by_address(self.rest.affinity));
             rules.extend([
                 rule(
-                    "An answer, by the port that it comes from.",
+                    "Find the service of a reply by its source port.",
                     "",
                     vec![
                         of.is_this(),
@@ -336,14 +348,14 @@ impl Plan<'_> {
                     ],
                 ),
                 rule(
-                    "All else by where it goes.",
+                    "Hash all other packets by their destination.",
                     "",
                     vec![of.is_this(), whole, Statement::Vmap(to, OUTGOING.into())],
                 ),
             ]);
         }
         rules.push(rule(
-            "Fragments have no ports: whoever knows the connection takes them.",
+            "Fragments have no ports, so the host that knows the connection accepts them.",
             "",
             vec![goto(self.if_known())],
         ));
@@ -358,15 +370,15 @@ impl Plan<'_> {
             "answers",
             Hook { place: Place::Prerouting, priority: BEHIND_CONNTRACK },
             "what real servers answer must belong to a connection here",
-            "Just behind conntrack: it has said whether it knows the connection.",
+            "Directly after conntrack, which has looked up the connection.",
             vec![
                 rule(
-                    "The mark has done its work.",
+                    "The connection is known, so remove the mark.",
                     "",
                     vec![marked(), Statement::Known, Statement::SetMark(0), accept()],
                 ),
                 rule(
-                    "It lives on another host, if anywhere.",
+                    "If the connection exists, it is on another host.",
                     "",
                     vec![marked(), Statement::Counter, drop()],
                 ),
@@ -380,7 +392,7 @@ impl Plan<'_> {
         self.wanted.gateway.as_ref()?;
         let services = self.answering().filter(|service| service.vips.is_empty());
         let keys: BTreeSet<Key> = services.flat_map(Service::port_keys).collect();
-        let why = "Services that real servers may ask for themselves.";
+        let why = "Services that real servers may use as clients.";
         let keys = keys.into_iter().collect();
         Some(fixed(
             ASKED_BY_SERVERS,
@@ -398,7 +410,7 @@ impl Plan<'_> {
         let allow = |is_for: Vec<Statement>, ports: String| {
             let asked = Statement::In(Expr::ProtocolPort, ports);
             rule(
-                "A real server that is a client itself, judged by the gateway's table: another one answers it.",
+                "A real server acts as a client. The gateway's chain has already looked up its slice.",
                 "real servers as clients",
                 [by_device()].into_iter().chain(is_for).chain([asked, accept()]).collect(),
             )
@@ -416,7 +428,7 @@ impl Plan<'_> {
             }
         }
         rules.push(rule(
-            "These machines reach the other hosts too, whatever kind of device this is.",
+            "Real servers reach the other hosts too, whatever the type of this interface.",
             "real servers, for what is not forwarded to them",
             vec![by_device(), Statement::Counter, drop()],
         ));
@@ -429,7 +441,7 @@ impl Plan<'_> {
         let by_device = || Statement::Compare(Expr::InputName, Op::Eq, Value::Name(gateway.device.clone()));
         let mut rules = self.taken_up_rules(by_device());
         rules.push(rule(
-            "What real servers send on their own account, in this host's name: the answer must come here.",
+            "Masquerade traffic that real servers originate, so that the replies come to this host.",
             "",
             vec![by_device(), Statement::Masquerade],
         ));

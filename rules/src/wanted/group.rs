@@ -71,7 +71,7 @@ impl Plan<'_> {
         if !self.vips4.is_empty() {
             let sender = Field::ArpSaddrEther;
             rules.push(rule(
-                "Others are told the group address, which no device can have.",
+                "Announce the multicast address, which no interface can have as its own.",
                 "announce the shared MAC",
                 vec![
                     Statement::Compare(Expr::Field(sender), Op::Eq, Value::Mac(own)),
@@ -100,7 +100,7 @@ impl Plan<'_> {
         let to = |op| Statement::Compare(Expr::Raw(IP4_DADDR), op, Value::Raw(group.octets().to_vec()));
         vec![
             rule(
-                "Who is in the group? This host's kernel answers.",
+                "The kernel answers IGMP queries.",
                 "a querier asks",
                 vec![
                     is_ip(),
@@ -111,7 +111,8 @@ impl Plan<'_> {
                 ],
             ),
             rule(
-                "Reports of the other hosts: a kernel that hears one keeps silent itself, and its port gets nothing.",
+                "Drop other hosts' IGMP reports. They would suppress this host's report, and its port would \
+                 get no traffic.",
                 "reports of other hosts",
                 vec![is_ip(), to(Op::Eq), drop()],
             ),

@@ -117,7 +117,7 @@ impl Plan<'_> {
                         IpAddr::V6(vip) => Key::Ipv6(vip),
                     });
                     let name = service.vips_set(is_ip4);
-                    let why = "The shared addresses that this service is for.";
+                    let why = "The VIPs of this service.";
                     sets.push(fixed(&name, key, keys.collect(), "addresses of a service", why));
                 }
             }
@@ -132,7 +132,9 @@ impl Plan<'_> {
             for (is_ip4, whole) in [(true, WHOLE4), (false, WHOLE6)] {
                 let goto = super::goto(&service.errors_chain());
                 let is_mine = self.is_for(service, is_ip4).map(|is_for| vec![is_for, whole, goto]);
-                rules.extend(is_mine.map(|statements| super::rule("By the address.", "", statements)));
+                rules.extend(
+                    is_mine.map(|statements| super::rule("Find the service by the VIP.", "", statements)),
+                );
             }
         }
         rules

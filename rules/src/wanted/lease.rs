@@ -136,8 +136,7 @@ impl Plan<'_> {
             data: None,
             filled: Filled::ByBoth,
             comment: "empty: this host answers nobody; the agent renews it".into(),
-            why: "Times at which this host accepts packets, for as long as the agent goes on renewing them."
-                .into(),
+            why: "The times at which this host accepts packets. The agent keeps adding to them.".into(),
             elements: Quantum::of(longest).elements(self.wanted.lease),
         }
     }
@@ -146,16 +145,17 @@ impl Plan<'_> {
     pub(super) fn under_lease(&self, then: Vec<Statement>) -> Vec<Rule> {
         let (why, comment) = match then.last() {
             Some(Statement::Verdict(Verdict::Goto(_))) => (
-                "Accept under the lease: what is left of the time without its lowest bits is in the set.",
+                "The lease is valid if the current time, without its lowest bits, is in the set.",
                 "ours, and the lease runs",
             ),
-            _ => ("The same for those who come back from here.", "the lease runs"),
+            _ => ("Return to the calling chain if the lease is valid.", "the lease runs"),
         };
         let now = Expr::TimeBits(Quantum::of(self.wanted.longest_lease).mask());
         vec![
             rule(why, comment, [vec![Statement::In(now, LEASE.into())], then].concat()),
             rule(
-                "An agent that is dead, hung or stopped renews nothing: its kernel falls silent by itself.",
+                "An agent that has crashed, hangs or has stopped does not renew the lease, so the host \
+                 stops serving.",
                 "no lease: silent",
                 vec![drop()],
             ),
@@ -166,7 +166,7 @@ impl Plan<'_> {
     pub(super) fn renewal(&self) -> Rule {
         let (token, quantum) = RENEWAL;
         rule(
-            "The agent renews the lease: by the token its own frame, which brings a time and goes no further.",
+            "A lease renewal from the agent, identified by its token. Store its time and drop the frame.",
             "the agent renews the lease",
             vec![
                 Statement::Compare(Expr::Raw(token), Op::Eq, Value::Raw(self.wanted.token.0.to_vec())),

@@ -19,8 +19,8 @@ impl Plan<'_> {
         rules.extend(self.ports_first());
         if !self.vips4.is_empty() {
             rules.push(rule(
-                "The first look, and for most packets the last: IPv4 without options (0x45), for a shared \
-                 address (daddr), not ICMP (protocol), by its client (saddr).",
+                "Fast path for most packets: IPv4 without options (0x45), for a VIP (daddr), not ICMP \
+                 (protocol), hashed by the client (saddr).",
                 "ip daddr @vips4, no options, not icmp: ip saddr says whose",
                 self.judge(
                     vec![
@@ -32,7 +32,7 @@ impl Plan<'_> {
                 ),
             ));
             rules.push(rule(
-                "What is left for a shared address needs a second look: ICMP, and packets with options.",
+                "Other packets for a VIP take the slow path: ICMP, and packets with options.",
                 "",
                 self.perhaps_for_vip4()
                     .into_iter()
@@ -41,7 +41,7 @@ impl Plan<'_> {
             ));
             rules.push(self.replies_to_local_clients(true));
             rules.push(rule(
-                "All other IPv4 that was sent to this host's own MAC address is its own traffic: no further look.",
+                "Any other IPv4 packet for this host's own MAC address is the host's own traffic.",
                 "the host's own",
                 vec![
                     Statement::Compare(Expr::Raw(IP4_FIRST), Op::Eq, Value::Raw(vec![IP4_PLAIN])),
@@ -52,8 +52,8 @@ impl Plan<'_> {
         }
         if !self.vips6.is_empty() {
             rules.push(rule(
-                "The first look for IPv6. l4proto looks behind extension headers; delivery probes have one of destination \
-                 options (0x3c).",
+                "Fast path for IPv6. l4proto skips extension headers. Delivery probes have a destination \
+                 options header (0x3c).",
                 "ip6 saddr says whose",
                 self.judge(
                     vec![
@@ -69,13 +69,14 @@ impl Plan<'_> {
                 ),
             ));
             rules.push(rule(
-                "What is left for a shared address needs a second look: ICMPv6, and packets with destination options.",
+                "Other packets for a VIP take the slow path: ICMPv6, and packets with destination options.",
                 "",
                 vec![self.for_vip6(), goto("vip6")],
             ));
             rules.push(self.replies_to_local_clients(false));
             rules.push(rule(
-                "The same of IPv6. A solicitation may be for a shared address, whatever it was sent to.",
+                "The host's own IPv6 traffic. ICMPv6 is excluded, because any solicitation may be for a \
+                 VIP.",
                 "the host's own",
                 vec![
                     Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST),
@@ -87,14 +88,15 @@ impl Plan<'_> {
         }
         if !self.vips4.is_empty() {
             rules.push(rule(
-                "Who has the shared address? Broadcast or sent to the shared MAC, one host answers.",
+                "One host answers an ARP request for a VIP, whether it is broadcast or sent to the cluster \
+                 MAC.",
                 "",
                 vec![Statement::In(Expr::Field(Field::ArpDaddrIp), VIPS4.into()), goto("asked4")],
             ));
         }
         if !self.vips6.is_empty() {
             rules.push(rule(
-                "The same for IPv6: solicitations that go to the multicast group of a shared address.",
+                "The same for IPv6 neighbour solicitations that are sent to a VIP's multicast group.",
                 "",
                 vec![
                     Statement::Compare(Expr::Field(Field::Icmpv6Type), Op::Eq, ND_SOLICIT),
@@ -107,7 +109,8 @@ impl Plan<'_> {
         rules.extend(self.for_router());
         rules.extend(self.note_transit());
         rules.push(rule(
-            "Nothing else may come in by the shared MAC: hosts that forward would forward it once each.",
+            "Drop everything else for the cluster MAC, or every host with forwarding enabled would forward \
+             a copy.",
             "not for a shared address",
             vec![
                 // Cheaper than the MAC, and excludes all frames to this host's own.
@@ -128,7 +131,7 @@ impl Plan<'_> {
                 priority: INGRESS_PRIORITY,
             }),
             comment: "every frame in: drop what is another host's".into(),
-            why: "Every frame that the service device receives, before routing and conntrack.".into(),
+            why: "Every frame that the service interface receives, before routing and conntrack.".into(),
             rules,
         }
     }
@@ -143,7 +146,7 @@ impl Plan<'_> {
             name: "vip4".into(),
             hook: None,
             comment: "second look at packets for a shared IPv4 address".into(),
-            why: "For a shared IPv4 address, and not plain enough for the first look.".into(),
+            why: "Slow path for packets to an IPv4 VIP.".into(),
             rules: self.second_look(Field::IpSaddr, error, QUOTED_PORT4, QUOTED4_CLIENT, SOURCE4),
         }
     }
@@ -157,7 +160,7 @@ impl Plan<'_> {
             name: "vip6".into(),
             hook: None,
             comment: "second look at packets for a shared IPv6 address".into(),
-            why: "For a shared IPv6 address: ICMPv6, solicitations among it.".into(),
+            why: "Slow path for packets to an IPv6 VIP, including neighbour solicitations.".into(),
             rules: self.second_look(Field::Ip6Saddr, error, QUOTED_PORT6, QUOTED6_CLIENT, SOURCE6),
         }
     }
@@ -175,13 +178,14 @@ impl Plan<'_> {
         let mut rules: Vec<Rule> = self.probes_pass(from).into_iter().collect();
         rules.extend(self.by_quoted_port(&error, quoted_port));
         rules.push(rule(
-            "An error comes from any router: the client is the destination of the packet it quotes.",
+            "An ICMP error can come from any router, so hash the destination of the quoted packet.",
             "the destination of the quoted packet says whose",
             self.judge(error, quoted),
         ));
         rules.extend([
             rule(
-                "All else by its source: echo requests, fragments, errors without a readable quotation.",
+                "Hash the source of everything else: echo requests, fragments, and errors without a \
+                 readable quoted packet.",
                 "the source says whose",
                 self.judge(Vec::new(), source),
             ),
@@ -195,10 +199,9 @@ impl Plan<'_> {
             name: "asked4".into(),
             hook: None,
             comment: "ARP about a shared address: one host answers".into(),
-            why: "ARP about a shared address. The owner of the asker's slice answers, under its lease."
-                .into(),
+            why: "ARP for a VIP. The owner of the sender's slice answers, while its lease is valid.".into(),
             rules: vec![
-                rule("By the asker's address.", "the asker says whose", self.judge(Vec::new(), ASKER4)),
+                rule("Hash the sender's address.", "the asker says whose", self.judge(Vec::new(), ASKER4)),
                 unlisted(),
             ],
         }

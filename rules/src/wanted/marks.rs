@@ -29,7 +29,8 @@ impl Plan<'_> {
         let mut sets = Vec::new();
         for (service, _) in self.told_by_port() {
             let keys = service.port_keys().collect();
-            let why = "The ports of a service that IPVS knows by a mark, or must not take for one.";
+            let why =
+                "The ports of a service that IPVS identifies by a firewall mark, or that must not get one.";
             sets.push(fixed(&ports_set(service), KeyType::ProtocolPort, keys, "ports of a service", why));
         }
         sets
@@ -46,7 +47,7 @@ impl Plan<'_> {
                 statements.push(Statement::In(Expr::ProtocolPort, ports_set(service)));
                 statements.extend(mark.map(Statement::SetMark));
                 statements.push(accept());
-                rules.push(rule("A service by its ports.", &service.name, statements));
+                rules.push(rule("A service, by its ports.", &service.name, statements));
             }
         }
         if let Some(mark) = self.mark_of(&self.rest) {
@@ -58,7 +59,7 @@ impl Plan<'_> {
         }
         let hook = Hook { place: Place::Input, priority: MANGLE };
         let comment = "the marks by which IPVS knows services";
-        let why = "What IPVS is to take by a mark: ipvsadm -f.";
+        let why = "Sets the firewall marks of IPVS virtual services (ipvsadm -f).";
         (!rules.is_empty()).then(|| hooked("marking", hook, comment, why, rules))
     }
 }

@@ -23,8 +23,7 @@ impl Plan<'_> {
             filled: Filled::ByPackets,
             comment: "who sends to this host's own MAC address: hosts that relay, or a wrong ARP entry"
                 .into(),
-            why: "Machines that have sent packets for a shared address to this host's own MAC address."
-                .into(),
+            why: "Machines that have sent VIP traffic to this host's own MAC address.".into(),
             elements: Vec::new(),
         }
     }
@@ -32,7 +31,8 @@ impl Plan<'_> {
     /// First rule for accepted packets. A question to this host's own MAC address is harmless: the answer corrects the entry.
     pub(super) fn misdirected(&self) -> Rule {
         rule(
-            "Sent to this host alone: relayed by another host, or by a router with a wrong neighbour entry.",
+            "Sent to this host's own MAC address, by a relaying host or by a router with a wrong neighbour \
+             entry.",
             "sent to this host's own MAC address",
             vec![
                 Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST),

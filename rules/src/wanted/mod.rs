@@ -316,7 +316,7 @@ impl<'a> Plan<'a> {
 /// Last rule of each look-up of a slice.
 pub(super) fn unlisted() -> Rule {
     rule(
-        "A slice that the map does not have: better silent than two owners.",
+        "Drop packets of a slice that is missing from the map, so that it never has two owners.",
         "guard: slice is not in the map",
         vec![Statement::Counter, drop()],
     )

@@ -51,7 +51,7 @@ impl Plan<'_> {
                 true => (KeyType::Ipv4Port, KeyType::Ipv4),
                 false => (KeyType::Ipv6Port, KeyType::Ipv6),
             };
-            let why = "Real servers that cannot send their answers back by this host unless it asks in its own name.";
+            let why = "Real servers whose replies come back to this host only with source NAT.";
             let set = |name: &str, kind, keys: BTreeSet<Key>| {
                 let size = SERVERS.max((keys.len() as u32).next_power_of_two());
                 let about = "real servers that see this host as the client";
@@ -107,7 +107,8 @@ impl Plan<'_> {
             // Clients of a server that is gone go by the slots: another one tells them by a reset.
             let there = forward.servers.iter().filter(|server| server.at != ServerPlace::Unknown);
             let elements = there.map(element).collect();
-            let about = ("real servers by number", "Real servers by the numbers that connections have.");
+            let about =
+                ("real servers by number", "Real servers, by the numbers that are stored for connections.");
             Set { size: Some(SERVERS), ..verdicts(&forward.own("servers"), KeyType::Mark, about, elements) }
         };
         self.versions().map(inherited_map).chain(self.forwards(Forwarding::Nat).map(servers)).collect()
@@ -122,13 +123,13 @@ impl Plan<'_> {
         let one = |of: Version| {
             let known = Statement::SetMarkBy(of.ends(), of.inherited.into());
             let to = Statement::Vmap(Expr::Mark, forward.own("servers"));
-            rule("Its server, if that is still there.", "", vec![of.is_this(), known, to])
+            rule("Use the connection's server, if it still exists.", "", vec![of.is_this(), known, to])
         };
         let mut rules: Vec<Rule> = self.versions().map(one).collect();
-        rules.push(rule("By the slots, then.", "", vec![Statement::SetMark(0)]));
+        rules.push(rule("Otherwise the slots choose the server.", "", vec![Statement::SetMark(0)]));
         let why = "Connections that another host has translated until now.";
         Some((
-            rule("It has begun on another host.", "", look),
+            rule("The connection began on another host.", "", look),
             chain(&name, "connections that another host had", why, rules),
         ))
     }
@@ -138,7 +139,7 @@ impl Plan<'_> {
             "masquerading",
             Hook { place: Place::Masquerading, priority: SRCNAT },
             "real servers that see this host as the client",
-            "On the way to the server.",
+            "Packets on their way to a real server.",
             rules,
         )
     }
@@ -152,7 +153,7 @@ impl Plan<'_> {
         let masquerade = |version: Version| {
             let rule_for = |server: Expr, set: String| {
                 let is_it = Statement::In(server, set);
-                let why = "Else the server would answer the client by another way.";
+                let why = "Without source NAT, the server's reply would bypass this host.";
                 rule(why, "", vec![Statement::Translated, is_it, Statement::Masquerade])
             };
             let daddr = version.vips.0;
@@ -165,7 +166,7 @@ impl Plan<'_> {
                 "translation",
                 Hook { place: Place::Translation, priority: DSTNAT },
                 "services with real servers",
-                "The first packet of each connection: which server gets it?",
+                "Chooses the real server for the first packet of each connection.",
                 [
                     self.probes_stay(|by| by == Forwarding::Nat),
                     self.dispatch(Forwarding::Nat, TRANSLATED, ("nat", &Verdict::Accept), for_vip),
@@ -178,10 +179,14 @@ impl Plan<'_> {
             let mut rules: Vec<Rule> = self.inherited(forward).into_iter().map(|(rule, _)| rule).collect();
             rules.extend(forward.remembered_client());
             for version in self.versions() {
-                rules.push(rule("By the client.", "", vec![self.by_slot(forward, &version, version.source)]));
+                rules.push(rule(
+                    "Hash the client's address.",
+                    "",
+                    vec![self.by_slot(forward, &version, version.source)],
+                ));
             }
             rules.push(no_server());
-            let why = "A service that goes on to real servers, which see themselves as the destination.";
+            let why = "A service that reaches its real servers through destination NAT.";
             chains.push(chain(&forward.own("nat"), "to the real servers", why, rules));
             chains.extend(self.persistent(forward));
             chains.extend(self.inherited(forward).map(|(_, chain)| chain));
@@ -190,7 +195,11 @@ impl Plan<'_> {
                 let mut first = forward.remember_client(server, self);
                 if !first.is_empty() || self.wanted.gateway.is_some() {
                     let is_ours = Statement::Compare(Expr::Mark, Op::Eq, Value::Number(server.id));
-                    first.push(rule("The mark has done its work.", "", vec![is_ours, Statement::SetMark(0)]));
+                    first.push(rule(
+                        "The connection is known, so remove the mark.",
+                        "",
+                        vec![is_ours, Statement::SetMark(0)],
+                    ));
                 }
                 chain.rules.splice(..0, first);
                 chain
@@ -210,7 +219,7 @@ impl Forward {
 }
 
 fn nat_server(forward: &Forward, server: &RealServer) -> Chain {
-    let why = "Conntrack does the same with all that follows, and the reverse with the answers.";
+    let why = "Conntrack translates the following packets in the same way, and the replies in reverse.";
     // Only TCP and UDP have ports.
     let with_port = |to: Statement| {
         let rule_for = |protocol| {
@@ -227,7 +236,9 @@ fn nat_server(forward: &Forward, server: &RealServer) -> Chain {
         ServerPlace::Address { address, port: None, .. } => {
             vec![rule(why, "", vec![Statement::Counter, Statement::Translate(address, None)])]
         }
-        ServerPlace::Here => vec![rule("This host itself.", "", vec![Statement::Counter, accept()])],
+        ServerPlace::Here => {
+            vec![rule("The real server is this host.", "", vec![Statement::Counter, accept()])]
+        }
         ServerPlace::Mac(_) | ServerPlace::Director(_) | ServerPlace::Gone(_) | ServerPlace::Unknown => {
             vec![no_server()]
         }

@@ -82,7 +82,8 @@ impl Forward {
         let keep = |of: Version| {
             let (_, client) = self.client(&of);
             let keep = Statement::Keep(self.clients(&of), client, server.id, Some(persistence.time));
-            let why = "The client's next connections go here too. If the map is full, they go by the slots.";
+            let why = "Store the server for the client's next connections. If the map is full, the slots choose \
+                 it.";
             self.about(&of, why, vec![keep])
         };
         plan.versions().map(keep).collect()
@@ -113,7 +114,7 @@ impl Plan<'_> {
             data: Some(DataType::Mark),
             filled: Filled::ByPackets,
             comment: "clients and their real servers".into(),
-            why: "Clients, and the numbers of the real servers with which they stay.".into(),
+            why: "Persistent clients, and the numbers of their real servers.".into(),
             elements: Vec::new(),
         };
         let servers = persistence.keeping.iter().filter_map(|place| forward.servers.get(usize::from(*place)));
@@ -132,15 +133,20 @@ impl Plan<'_> {
         for of in self.versions() {
             let known = Statement::SetMarkBy(forward.client(&of).1, forward.clients(&of));
             let to = Statement::Vmap(Expr::Mark, forward.own("keeping"));
-            rules.push(forward.about(&of, "Its server, if that keeps its clients.", vec![known, to]));
+            rules.push(forward.about(
+                &of,
+                "Use the client's server, if that server still accepts its persistent clients.",
+                vec![known, to],
+            ));
         }
         for of in self.versions() {
             let is_known = Statement::Compare(Expr::Mark, Op::Ne, Value::Number(0));
             let forget = Statement::Forget(forward.clients(&of), forward.client(&of).1, 0);
-            let why = "It gets another one: the map does not change what it has.";
+            let why =
+                "Delete the entry, because it cannot be updated in place. The client gets another server.";
             rules.push(forward.about(&of, why, vec![is_known, forget]));
         }
-        rules.push(rule("By the slots, then.", "", vec![Statement::SetMark(0)]));
+        rules.push(rule("Otherwise the slots choose the server.", "", vec![Statement::SetMark(0)]));
         let why = "Clients that stay with their server.";
         Some(chain(&forward.own("persistent"), "clients that stay with their server", why, rules))
     }

@@ -124,7 +124,8 @@ impl Plan<'_> {
         let mut rules = Vec::new();
         if self.by_port().any(|service| !service.takes_all()) {
             rules.push(rule(
-                "The port says which service, whatever the protocol: what is something else comes back from there.",
+                "Find the service by the port, for any protocol. Packets that do not match return from its \
+                 chain.",
                 "the port says which service",
                 vec![Statement::Vmap(DESTINATION, PORTS.into())],
             ));
@@ -165,7 +166,8 @@ impl Plan<'_> {
             rules.extend(of.clone().filter_map(|(which, service)| {
                 let is_for = self.is_plain_for(service, true)?;
                 Some(rule(
-                    "IPv4 without options (0x45), for a shared address (daddr), no fragment, by its client (saddr).",
+                    "IPv4 without options (0x45), for a VIP (daddr), not a fragment, hashed by the client \
+                     (saddr).",
                     "no options, no fragment: the source says whose",
                     self.judge_for(
                         service,
@@ -184,7 +186,7 @@ impl Plan<'_> {
             rules.extend(of.clone().filter_map(|(which, service)| {
                 let is_for = self.is_plain_for(service, false)?;
                 Some(rule(
-                    "The same for IPv6: without extension headers, of which one would make it a fragment.",
+                    "The same for IPv6 without extension headers, which excludes fragments.",
                     "no other headers: the source says whose",
                     self.judge_for(
                         service,
@@ -223,7 +225,7 @@ impl Plan<'_> {
         if self.by_port().any(|service| !service.takes_all()) {
             let quoted = Statement::Vmap(Expr::RawPair(quoted.protocol, quoted.port), quoted.map.into());
             rules.push(rule(
-                "An error about what a service has sent: the quoted packet came from its port.",
+                "An ICMP error belongs to the service that has the source port of the quoted packet.",
                 "the quoted port says which service",
                 readable().into_iter().chain([quoted]).collect(),
             ));
@@ -265,7 +267,7 @@ impl Plan<'_> {
             sets.push(verdicts(
                 PORTS,
                 KeyType::Raw(BOTH_PORTS),
-                ("ports of services, in hexadecimal", "Which services a port belongs to."),
+                ("ports of services, in hexadecimal", "The services of each port."),
                 having.iter().map(jump).collect(),
             ));
         }
@@ -294,7 +296,7 @@ impl Plan<'_> {
         }
         if self.rest.goes_by_port() {
             let protocols = [Protocol::Tcp, Protocol::Udp].map(|p| Key::Named(p.number(), p.name()));
-            let why = "Protocols whose ports count.";
+            let why = "Protocols that have ports.";
             sets.push(fixed(WITH_PORTS, KeyType::Protocol, protocols.to_vec(), "protocols with ports", why));
         }
         sets
@@ -306,14 +308,16 @@ impl Plan<'_> {
             self.having().into_values().map(|having| (having.chain(), having)).collect();
         let mut chains = Vec::new();
         for (name, having) in &having {
-            let why = "What comes by ports of these services. The rest comes back: fragments, other protocols and addresses.";
+            let why = "Packets for the ports of these services. Fragments, other protocols and other addresses \
+                 return.";
             let each = having.each().into_iter().map(|(protocol, s)| (Which::Protocol(protocol), s));
             chains.push(chain(name, "by a port of a service", why, self.looks(each)));
         }
         for having in having.values() {
             for protocol in [Protocol::Udp, Protocol::Tcp] {
                 if having.only(protocol).is_none() && !having.of(protocol).is_empty() {
-                    let why = "Errors about what was sent from a port that several services have, or one for some addresses.";
+                    let why = "ICMP errors about a port that several services use, or that a service uses on only \
+                         some VIPs.";
                     let rules = self.errors_by_address(having, protocol);
                     chains.push(chain(
                         &having.errors_chain(protocol),
@@ -337,7 +341,7 @@ impl Plan<'_> {
                 if there {
                     let is_this = Statement::Compare(Expr::Protocol, Op::Eq, protocol);
                     let judge = self.judge_for(service, vec![is_this], of.with_port(service.affinity));
-                    rules.push(rule("By the client.", comment, judge));
+                    rules.push(rule("Hash the client's address.", comment, judge));
                 }
             }
             rules.push(unlisted());
@@ -352,7 +356,7 @@ impl Plan<'_> {
                 chain(
                     &service.chain(),
                     "slices of a service",
-                    "What belongs to this service and was not plain.",
+                    "Slow path for this service.",
                     looks(
                         service,
                         SOURCE4,
@@ -364,7 +368,7 @@ impl Plan<'_> {
                 chain(
                     &service.errors_chain(),
                     "slices of a service, of errors",
-                    "Errors about what this service has sent.",
+                    "ICMP errors about this service's packets.",
                     looks(
                         service,
                         QUOTED4_CLIENT,

@@ -71,7 +71,8 @@ impl Plan<'_> {
         // Probes must not go to the real servers of the service that has the port.
         let to = if self.forwards(Forwarding::Direct).next().is_some() { HERE } else { DELIVERED };
         Some(rule(
-            "Delivery probes of the other hosts, whatever their slice: what clients send must arrive here.",
+            "Accept delivery probes from other hosts in any slice. They test whether VIP traffic reaches \
+             this host.",
             "delivery probes of other hosts",
             vec![
                 Statement::Compare(Expr::Protocol, Op::Eq, protocol),
@@ -95,7 +96,7 @@ impl Plan<'_> {
             data: None,
             filled: Filled::ByCommits,
             comment: "the other hosts' own MAC addresses; the agent keeps it".into(),
-            why: "The other hosts' own MAC addresses, from which delivery probes are taken.".into(),
+            why: "The MAC addresses of the other hosts, from which delivery probes are accepted.".into(),
             elements: probes.elements().collect(),
         })
     }
@@ -112,7 +113,7 @@ impl Plan<'_> {
             data: None,
             filled: Filled::ByPackets,
             comment: format!("whose delivery probes came {place}"),
-            why: format!("Hosts whose delivery probes came {place} of late."),
+            why: format!("Hosts whose delivery probes recently came {place}."),
             elements: Vec::new(),
         };
         let wanted = there.into_iter().filter(|(there, _)| *there && self.wanted.probes.is_some());
@@ -155,12 +156,12 @@ impl Plan<'_> {
         let port = self.wanted.probes.as_ref().filter(|probes| probes.traced)?.port;
         let keep = [(Field::IpSaddr, PROBED[0]), (Field::Ip6Saddr, PROBED[1])]
             .map(|(saddr, set)| Statement::Update(set.into(), Expr::Field(saddr)));
-        let rules = self.for_probes(port, "A delivery probe has come so far.", keep);
+        let rules = self.for_probes(port, "Record that a delivery probe got this far.", keep);
         Some(hooked(
             "probes",
             Hook { place: Place::Input, priority: RAW },
             "delivery probes that come to the input rules",
-            "Before the input rules of any firewall: it may drop probes by their port, and let clients in.",
+            "Before the input rules of any firewall, which may drop probes but accept clients.",
             rules,
         ))
     }

@@ -37,6 +37,7 @@ impl Plan<'_> {
                 "",
                 vec![
                     Statement::Compare(Expr::PacketType, Op::Ne, PACKET_HOST),
+                    Statement::Compare(Expr::Protocol, Op::Eq, if is_v4 { IP } else { IP6 }),
                     Statement::Compare(
                         Expr::Field(Field::EtherDaddr),
                         Op::Eq,
@@ -55,7 +56,7 @@ impl Plan<'_> {
             Statement::Compare(Expr::Field(Field::EtherDaddr), Op::Eq, Value::Mac(self.wanted.cluster_mac));
         self.wanted.router.then(|| {
             rule(
-                "The shared address is a router's: one host forwards what is for other addresses.",
+                "The VIP is a gateway, so one host forwards each packet for another address.",
                 "to other addresses",
                 vec![Statement::Compare(Expr::PacketType, Op::Ne, PACKET_HOST), for_cluster, goto(ROUTED)],
             )
@@ -71,24 +72,20 @@ impl Plan<'_> {
                 true => (WHOLE4, QUOTED4_CLIENT, SOURCE4),
                 false => (WHOLE6, QUOTED6_CLIENT, SOURCE6),
             };
-            let why = "An error of any router is about a packet to the client.";
+            let why = "An ICMP error can come from any router, and quotes a packet to the client.";
             rules.push(rule(
                 why,
                 "the destination of the quoted packet says whose",
                 self.judge(vec![error, whole], quoted),
             ));
             rules.push(rule(
-                "By the client.",
+                "Hash the client's address.",
                 "the source says whose",
                 self.judge(vec![of.is_this()], source),
             ));
         }
-        rules.push(rule(
-            "No IP, or of a version without a shared address.",
-            "",
-            vec![Statement::Counter, drop()],
-        ));
-        let why = "What clients send to their router, for other addresses.";
+        rules.push(rule("Not IP, or an IP version that has no VIP.", "", vec![Statement::Counter, drop()]));
+        let why = "Packets that clients send to their gateway for other addresses.";
         self.wanted.router.then(|| chain(ROUTED, "for other addresses: one host forwards it", why, rules))
     }
 }

@@ -25,16 +25,10 @@ impl Plan<'_> {
         let mut sets = Vec::new();
         if !self.vips4.is_empty() {
             let vips = self.vips4.iter().map(|a| Key::Ipv4(*a)).collect();
-            sets.push(fixed(
-                VIPS4,
-                KeyType::Ipv4,
-                vips,
-                "shared IPv4 addresses",
-                "The shared IPv4 addresses.",
-            ));
+            sets.push(fixed(VIPS4, KeyType::Ipv4, vips, "shared IPv4 addresses", "The IPv4 VIPs."));
             if self.only_vip(&self.vips4).is_none() {
                 let raw = self.vips4.iter().map(|a| Key::Raw(a.octets().to_vec())).collect();
-                let why = "The same as raw bytes, for the first look.";
+                let why = "The same as raw bytes, for the fast path.";
                 sets.push(fixed(VIPS4_RAW, KeyType::Raw(IP4_DADDR), raw, "vips4 as raw bytes", why));
             }
             let errors = vec![
@@ -47,19 +41,13 @@ impl Plan<'_> {
         }
         if !self.vips6.is_empty() {
             let vips = self.vips6.iter().map(|a| Key::Ipv6(*a)).collect();
-            sets.push(fixed(
-                VIPS6,
-                KeyType::Ipv6,
-                vips,
-                "shared IPv6 addresses",
-                "The shared IPv6 addresses.",
-            ));
+            sets.push(fixed(VIPS6, KeyType::Ipv6, vips, "shared IPv6 addresses", "The IPv6 VIPs."));
             let targets = self.vips6.iter().map(|a| Key::Raw(a.octets().to_vec())).collect();
             let why = "The same as raw bytes: nft 1.0.6 has no name for the target of a solicitation.";
             sets.push(fixed(TARGETS6, KeyType::Raw(ND_TARGET), targets, "vips6 as raw bytes", why));
             let announcing =
                 vec![Key::Named(135, "nd-neighbor-solicit"), Key::Named(136, "nd-neighbor-advert")];
-            let why = "Neighbour discovery messages that tell others a link-layer address.";
+            let why = "Neighbour discovery messages that carry a link-layer address.";
             sets.push(fixed(
                 ND_ANNOUNCING,
                 KeyType::Icmpv6Type,
@@ -78,13 +66,13 @@ impl Plan<'_> {
                 CAME_EARLY,
                 RELAYED_FOR,
                 "packets that came by themselves before their slice was taken",
-                "Fingerprints of packets that came by themselves, before their slice is taken over.",
+                "Fingerprints of packets that arrived directly, before this host took their slice.",
             ),
             (
                 CAME_FLOODED,
                 FLOODED_FOR,
                 "packets that came by themselves",
-                "Fingerprints of packets that came by themselves, while their slice is taken over.",
+                "Fingerprints of packets that arrived directly, while this host was taking their slice.",
             ),
             (
                 CAME_RELAYED,
@@ -136,14 +124,14 @@ impl Plan<'_> {
                 service.slices_map(),
                 DataType::Verdict,
                 "slices of the client space: goto leased is ours, drop is another host's, the rest is on the move",
-                "What becomes of each slice's packets. Complete: what is not in it is dropped, and counted.",
+                "The verdict for each slice. Packets of a missing slice are counted and dropped.",
                 all.clone().map(|n| service.slice_element(n)).collect(),
             ),
             map(
                 service.relays_map(),
                 DataType::Mac,
                 "slices that are relayed: the host that takes them over",
-                "Of slices that are just being handed over: the MAC address of the host that takes them.",
+                "The MAC address of the new owner of each slice that is being handed over.",
                 all.filter_map(|n| service.relay_element(n)).collect(),
             ),
         ]

@@ -29,7 +29,7 @@ impl Plan<'_> {
         let mut chains = vec![chain(
             FENCE,
             "the lease, for all slice states but own",
-            "The lease, for all slice states but own.",
+            "Checks the lease for slices that are moving.",
             self.under_lease(vec![Statement::Verdict(Verdict::Return)]),
         )];
         chains.extend(self.delivered());
@@ -43,7 +43,7 @@ impl Plan<'_> {
         let mut chains = vec![chain(
             &service.own(LEASED),
             "own: accept while the lease runs",
-            "What belongs to this host, if it may still act. Only accepted packets pay for this.",
+            "Packets of this host's slices. Only these pay for the lease check.",
             self.under_lease(vec![Statement::Counter, goto(DELIVERED)]),
         )];
         if service.tracked {
@@ -94,7 +94,8 @@ impl Plan<'_> {
     fn delivered(&self) -> Vec<Chain> {
         let as_own = |protocol| {
             rule(
-                "Delivered as if it had been sent to this host alone: it comes in by the service device.",
+                "Deliver it through the service interface, as if it had been sent to this host's own MAC \
+                 address.",
                 "as if sent to this host",
                 vec![
                     Statement::Compare(Expr::Protocol, Op::Eq, protocol),
@@ -119,8 +120,8 @@ impl Plan<'_> {
             reenter => discovery.into_iter().chain(reenter).chain(ip4).collect(),
         };
         rules.extend((!self.vips6.is_empty()).then(|| as_own(IP6)));
-        rules.push(rule("ARP, for the shared device too.", "", vec![to_shared, accept()]));
-        let (comment, why) = ("accepted: in by the service device", "What has been accepted.");
+        rules.push(rule("ARP goes to the macvlan interface.", "", vec![to_shared, accept()]));
+        let (comment, why) = ("accepted: in by the service device", "Accepted packets.");
         match self.direct_first() {
             None => {
                 rules.insert(0, self.misdirected());
@@ -140,19 +141,19 @@ impl Plan<'_> {
         let known = |midway| {
             accepted(
                 DELIVERED,
-                "Known connections only, says conntrack in table inet onemac: a reset would kill one that \
-                 lives elsewhere.",
+                "Table inet accepts it only if conntrack knows the connection. A reset would break one on \
+                 another host.",
                 "not opening: must be known here",
                 vec![midway, Statement::SetMark(self.must_be_known())],
             )
         };
-        let mut rules = vec![rule("Under the lease.", "", vec![jump(FENCE)])];
+        let mut rules = vec![rule("Only while the lease is valid.", "", vec![jump(FENCE)])];
         rules.extend(Self::midway(service).map(known));
-        rules.push(accepted(DELIVERED, "Everything else is ours.", "", Vec::new()));
+        rules.push(accepted(DELIVERED, "This host accepts everything else.", "", Vec::new()));
         chain(
             &service.own(SHARED),
             "shared: as own, but other hosts' connections are left in peace",
-            "Slices that have come from another host, on which connections of theirs may live.",
+            "Slices whose previous owner may still have connections.",
             rules,
         )
     }
@@ -165,7 +166,7 @@ impl Plan<'_> {
             let ports = [Field::TcpSport, Field::UdpSport];
             Self::midway(service).zip(ports).map(move |(midway, port)| {
                 rule(
-                    "Connections that are known to live on another host.",
+                    "Connections that are known to be on another host.",
                     "not opening, lives elsewhere",
                     vec![
                         midway,
@@ -183,14 +184,14 @@ impl Plan<'_> {
             rules.extend(lives_elsewhere(Field::Ip6Saddr, ELSEWHERE6));
         }
         rules.push(rule(
-            "Everything else is ours: the dead host's clients are to hear of it.",
+            "Accept everything else, so that the failed host's clients get a reset.",
             "",
             vec![goto(&service.own(LEASED))],
         ));
         chain(
             &service.own(HEIR),
             "heir: as own, but what is known to live elsewhere is left in peace",
-            "Slices whose owner has died, while another host still has connections of theirs.",
+            "Slices of a failed host in which another host still has connections.",
             rules,
         )
     }
@@ -199,11 +200,11 @@ impl Plan<'_> {
         // The new owner forwards connections of real servers.
         let to = if self.is_mixed(service) { HERE } else { DELIVERED };
         let mut rules = vec![
-            rule("Under the lease.", "", vec![jump(FENCE)]),
+            rule("Only while the lease is valid.", "", vec![jump(FENCE)]),
             accepted(
                 to,
-                "If conntrack knows the connection. Who opens one, even a half-open one again, is the new owner's; but \
-                 conntrack must see it, to forget an ended connection from the same port.",
+                "Accepted only if conntrack knows the connection. A SYN belongs to the new owner, but \
+                 conntrack must see it to forget a closed connection from the same port.",
                 "must be known here",
                 vec![
                     Statement::Compare(Expr::L4Proto, Op::Eq, TCP),
@@ -214,7 +215,7 @@ impl Plan<'_> {
         rules.extend(Self::of_sessions(service).map(|session| {
             accepted(
                 to,
-                "The same of sessions.",
+                "The same for UDP sessions.",
                 "must be known here",
                 vec![session, Statement::SetMark(self.must_be_known())],
             )
@@ -222,7 +223,7 @@ impl Plan<'_> {
         if !self.vips4.is_empty() {
             rules.push(accepted(
                 to,
-                "Later fragments have no ports and flags: they share the fate of the first.",
+                "Later fragments have no ports or flags. The first fragment decides for the whole packet.",
                 "",
                 later_fragment().into(),
             ));
@@ -230,16 +231,16 @@ impl Plan<'_> {
         for error in self.icmp_errors() {
             rules.push(accepted(
                 to,
-                "Errors about such a connection.",
+                "ICMP errors about such a connection.",
                 "must be about a known one",
                 vec![error, Statement::SetMark(self.must_be_known())],
             ));
         }
-        rules.push(rule("All else is the new owner's.", "", vec![drop()]));
+        rules.push(rule("The new owner handles everything else.", "", vec![drop()]));
         chain(
             &service.own(MOVING),
             "moving: the connections that live here stay",
-            "Slices that have gone to another host, while connections of theirs live here.",
+            "Slices that have moved to another host while this host still has connections in them.",
             rules,
         )
     }
@@ -248,18 +249,22 @@ impl Plan<'_> {
         let mut rules = self.questions(service);
         if self.keeps_all(service) {
             rules.extend(Self::midway(service).map(|midway| {
-                rule("Never relayed, so never twice.", "", vec![midway, goto(&service.own(SHARED))])
+                rule(
+                    "These packets are never relayed, so they cannot arrive twice.",
+                    "",
+                    vec![midway, goto(&service.own(SHARED))],
+                )
             }));
         }
         rules.extend([
-            rule("What may come twice.", "", vec![jump(FINGERPRINT)]),
+            rule("The packet may arrive twice.", "", vec![jump(FINGERPRINT)]),
             rule(
                 "Sent to this host's own MAC address.",
                 "",
                 vec![Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST), goto(&service.own(RELAYED))],
             ),
             rule(
-                "The relayed copy was here first.",
+                "The relayed copy arrived first.",
                 "a second copy",
                 vec![Statement::In(Expr::Mark, CAME_RELAYED.into()), Statement::Counter, drop()],
             ),
@@ -269,7 +274,7 @@ impl Plan<'_> {
         chain(
             &service.own(TAKING),
             "taking: as shared; of what comes by itself and relayed, one copy",
-            "Slices that are just coming from another host, which still relays what it gets.",
+            "Slices that this host is taking over while the previous owner still relays packets.",
             rules,
         )
     }
@@ -280,7 +285,7 @@ impl Plan<'_> {
         if self.keeps_all(service) {
             rules.extend(Self::midway(service).map(|midway| {
                 rule(
-                    "Never relayed; connections from here are taken.",
+                    "These packets are never relayed. Accept those of connections on this host.",
                     "",
                     vec![
                         Statement::Compare(Expr::PacketType, Op::Ne, PACKET_HOST),
@@ -291,7 +296,7 @@ impl Plan<'_> {
             }));
         }
         rules.extend([
-            rule("What comes twice.", "", vec![jump(FINGERPRINT)]),
+            rule("The packet arrives twice: directly and relayed.", "", vec![jump(FINGERPRINT)]),
             rule(
                 "Sent to this host's own MAC address.",
                 "",
@@ -299,7 +304,7 @@ impl Plan<'_> {
             ),
             remember(Statement::Update(CAME_EARLY.into(), Expr::Mark)),
             rule(
-                "The former owner has it too and decides.",
+                "The current owner has received it too, and decides.",
                 "not relayed",
                 vec![Statement::SetMark(0), otherwise],
             ),
@@ -307,7 +312,7 @@ impl Plan<'_> {
         chain(
             &service.own(INCOMING),
             "incoming: what another host relays",
-            "Slices that are about to come: new flows as the former owner relays them.",
+            "Slices that this host is about to take over. New flows arrive through the current owner.",
             rules,
         )
     }
@@ -316,21 +321,21 @@ impl Plan<'_> {
         chain(
             &service.own(RELAYED),
             "relayed by another host, with a fingerprint in the mark",
-            "What another host has relayed, with its fingerprint as mark.",
+            "Packets that another host has relayed. The mark holds their fingerprint.",
             vec![
                 rule(
-                    "It was here before by itself.",
+                    "The direct copy arrived first.",
                     "a second copy",
                     vec![Statement::In(Expr::Mark, CAME_FLOODED.into()), Statement::Counter, drop()],
                 ),
                 rule(
-                    "It came by itself before, too early to be taken: no other copy comes.",
+                    "The direct copy arrived too early and was dropped, so no other copy will come.",
                     "",
                     vec![Statement::In(Expr::Mark, CAME_EARLY.into()), Statement::SetMark(0)],
                 ),
                 remember(Statement::Add(CAME_RELAYED.into(), Expr::Mark)),
                 rule(
-                    "From here on it is a packet like any other.",
+                    "From here on, treat it like any other packet.",
                     "",
                     vec![Statement::SetMark(0), self.takes(service)],
                 ),
@@ -354,11 +359,15 @@ impl Plan<'_> {
         if !self.vips6.is_empty() {
             rules.extend(self.fingerprints(IP6, (Field::Ip6Length, 0), bytes6));
         }
-        rules.push(rule("None: the packet is shorter than it says.", "", vec![Statement::SetMark(0)]));
+        rules.push(rule(
+            "No fingerprint: the packet is shorter than its header says.",
+            "",
+            vec![Statement::SetMark(0)],
+        ));
         chain(
             FINGERPRINT,
             "marks a packet with a hash of its first bytes",
-            "A hash of what is the same in both copies of a packet, in the packet's mark.",
+            "Stores a hash of the bytes that both copies of a packet share in its mark.",
             rules,
         )
     }
@@ -392,27 +401,27 @@ impl Plan<'_> {
             rules.extend(self.connections_here(service));
         } else if service.tracked {
             let midway = [Statement::NoTcpOpening].into_iter().chain(Self::of_sessions(service));
-            let stays = |midway| rule("Connections that live here stay.", "", vec![midway, stay.clone()]);
+            let stays = |midway| rule("Connections on this host stay here.", "", vec![midway, stay.clone()]);
             rules.extend(midway.map(stays));
             if !self.vips4.is_empty() {
                 let [is_tcp, is_later] = later_fragment();
                 rules.push(rule(
-                    "Later fragments go with the first, which is never an opening one.",
+                    "Later fragments follow the first one, which is never a SYN.",
                     "",
                     vec![is_tcp, is_later, stay.clone()],
                 ));
             }
         }
         for error in self.icmp_errors() {
-            rules.push(rule("Errors about what was sent from here.", "", vec![error, stay.clone()]));
+            rules.push(rule("ICMP errors about packets from this host.", "", vec![error, stay.clone()]));
         }
         rules.extend([
             rule(
-                "What was relayed once is not relayed again, or it might go round and round.",
+                "Never relay a packet twice, because it could loop.",
                 "guard: relayed twice",
                 vec![Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST), Statement::Counter, drop()],
             ),
-            rule("Under the lease.", "", vec![jump(FENCE)]),
+            rule("Only while the lease is valid.", "", vec![jump(FENCE)]),
         ]);
         let mut send = |mut which: Vec<Statement>, client: Hashed| {
             which.extend([
@@ -422,7 +431,7 @@ impl Plan<'_> {
                 Statement::ForwardBack,
             ]);
             rules.push(rule(
-                "To the new owner's own MAC address, in this host's own name.",
+                "Send it from this host's MAC address to the new owner's.",
                 "the new owner decides",
                 which,
             ));
@@ -447,14 +456,14 @@ impl Plan<'_> {
             }
         }
         rules.push(rule(
-            "A slice that is relayed to nobody.",
+            "The slice has no new owner.",
             "guard: no new owner",
             vec![Statement::Counter, drop()],
         ));
         chain(
             &service.own(RELAYING),
             "relaying: what may be new is sent on to the new owner",
-            "Slices that are just going to another host. Everything that may be new is for it to decide.",
+            "Slices that are moving to another host, which decides about every new flow.",
             rules,
         )
     }
@@ -465,14 +474,14 @@ impl Plan<'_> {
         let mut rules = Vec::new();
         if !self.vips4.is_empty() {
             rules.push(rule(
-                "Questions for the address are answered.",
+                "Answer ARP requests and neighbour solicitations.",
                 "",
                 vec![Statement::Compare(Expr::Protocol, Op::Eq, ARP), goto(&service.own(LEASED))],
             ));
         }
         if !self.vips6.is_empty() {
             rules.push(rule(
-                "Questions for the address are answered.",
+                "Answer ARP requests and neighbour solicitations.",
                 "",
                 vec![
                     Statement::Compare(Expr::Field(Field::Icmpv6Type), Op::Eq, ND_SOLICIT),
@@ -500,7 +509,7 @@ impl Plan<'_> {
 /// Keeps a fingerprint, if there is one and room for it.
 fn remember(how: Statement) -> Rule {
     rule(
-        "Another copy may come. If the set is full, it is taken for another packet.",
+        "Another copy may arrive. If the set is full, that copy is treated as a new packet.",
         "",
         vec![Statement::Compare(Expr::Mark, Op::Ne, Value::Number(0)), how],
     )

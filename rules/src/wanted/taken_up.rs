@@ -70,7 +70,7 @@ impl Plan<'_> {
             };
             let keys: BTreeSet<Key> = servers.flat_map(ends).collect();
             let kind = if of.is_v4 { KeyType::Ipv4Port } else { KeyType::Ipv6Port };
-            let why = "Where the real servers of a service answer.";
+            let why = "The addresses and ports from which a service's real servers reply.";
             let set =
                 fixed(&answering_set(service, &of), kind, keys.into_iter().collect(), "real servers", why);
             sets.push(Set { size: Some(SERVERS * ports.len() as u32), ..set });
@@ -91,7 +91,7 @@ impl Plan<'_> {
                 let from = Expr::FieldPair(saddr, Field::ThSport);
                 let is_this = Value::Named(protocol.number(), protocol.name());
                 rules.push(rule(
-                    "An answer to a client of a dead host: the connection goes on as that host translated it.",
+                    "A reply to a failed host's client. Continue the connection with the same translation.",
                     "",
                     vec![
                         by_device.clone(),

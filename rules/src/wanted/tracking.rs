@@ -20,6 +20,7 @@ use crate::{jhash::jhash, model::*};
 const MARK: u32 = u32::from_be_bytes(*b"onem");
 
 const KNOWN: &str = "known";
+const LOCAL: &str = "untracked_local";
 /// Set of ports of services that conntrack is not to see, where that is not told by the protocol alone.
 const UNTRACKED: &str = "untracked";
 
@@ -57,9 +58,9 @@ impl Plan<'_> {
                 "connections",
                 Hook { place: Place::Prerouting, priority: BEHIND_CONNTRACK },
                 "what was marked on the way in must be known",
-                "Just behind conntrack: it has said whether it knows the connection.",
+                "Directly after conntrack, which has looked up the connection.",
                 vec![rule(
-                    "Marked by table netdev onemac, for slices on the move only.",
+                    "Table netdev sets this mark only for slices that are moving.",
                     "from a slice on the move",
                     vec![is_marked, goto(KNOWN)],
                 )],
@@ -79,39 +80,39 @@ impl Plan<'_> {
         // No handshake completes a session.
         let session = |protocol| {
             rule(
-                "A session that this host has answered.",
+                "A session to which this host has replied.",
                 "a session that lives here",
                 vec![protocol, Statement::Known, Statement::SetMark(0), accept()],
             )
         };
         let mut known = vec![
             rule(
-                "Who opens a connection is the new owner's. Conntrack has just forgotten an ended one from the same \
-                 port, whose segments would be answered here.",
+                "A SYN belongs to the new owner. Conntrack has now forgotten any closed connection from the \
+                 same port.",
                 "opened at the new owner",
                 vec![Statement::TcpOpening, Statement::Counter, drop()],
             ),
             rule(
-                "Established, be it by this very packet, or an error about such a connection. One that \
-                 is only half open here may be open elsewhere: a segment that does not fit would be \
-                 answered with a reset. The mark has done its work.",
+                "An established connection, or an ICMP error about one. A connection that is only half open \
+                 here may be established on another host, and this host would reset it.",
                 "lives here",
                 vec![Statement::Known, Statement::Assured, Statement::SetMark(0), accept()],
             ),
             rule(
-                "This host has begun it, as a server of FTP does for a transfer: the client's first answer does not \
-                 complete the handshake, and no other host can have it.",
+                "This host opened the connection, as an FTP server does for a transfer, so no other host \
+                 can have it.",
                 "begun here",
                 vec![Statement::Known, Statement::Answering, Statement::SetMark(0), accept()],
             ),
         ];
         known.extend(sessions.into_iter().map(session));
         known.push(rule(
-            "It may live on another host. What is dropped here leaves no entry in conntrack.",
+            "The connection may be on another host. A packet that is dropped here leaves no conntrack \
+             entry.",
             "lives elsewhere, if anywhere",
             vec![Statement::Counter, drop()],
         ));
-        chain(KNOWN, "only what belongs to a connection here", "Packets of slices on the move.", known)
+        chain(KNOWN, "only what belongs to a connection here", "Packets of slices that are moving.", known)
     }
 
     /// Rules at the beginning of `arrival`, before conntrack. A chain of its own would cost more.
@@ -123,7 +124,8 @@ impl Plan<'_> {
             rules = self.untracked(addresses, Expr::ProtocolPort, Field::ThDport);
         } else if self.has_answers_to_ipvs() {
             rules.extend(self.versions().map(|of| {
-                let why = "Conntrack runs for real servers' own connections. IPVS has those of clients.";
+                let why = "Conntrack is only needed for the real servers' own connections. IPVS tracks those of \
+                     clients.";
                 rule(why, "", vec![of.for_vip(), Statement::NoTrack])
             }));
         }
@@ -134,11 +136,9 @@ impl Plan<'_> {
     pub(super) fn untracked_out(&self) -> Option<Chain> {
         let addresses =
             [(self.perhaps_from_vip4(), Field::IpSaddr), (self.perhaps_from_vip6(), Field::Ip6Saddr)];
-        let local = rule(
-            "Health checks and local clients are tracked in both directions, or the host's NAT rules would translate only one.",
-            "",
-            vec![Statement::Compare(Expr::OutputName, Op::Eq, Value::Name(LOOPBACK.into())), accept()],
-        );
+        let to_loopback = Statement::Compare(Expr::OutputName, Op::Eq, Value::Name(LOOPBACK.into()));
+        let local =
+            rule("Health checks, local clients and their replies.", "", vec![to_loopback, goto(LOCAL)]);
         let rules =
             || [vec![local], self.untracked(addresses, Expr::ProtocolFromPort, Field::ThSport)].concat();
         self.knows_services().then(|| {
@@ -146,10 +146,28 @@ impl Plan<'_> {
                 "untracked_out",
                 Hook { place: Place::Output, priority: RAW },
                 "what conntrack is not to see",
-                "The answers.",
+                "Exempts outgoing packets from connection tracking.",
                 rules(),
             )
         })
+    }
+
+    /// Chain for packets that this host sends to itself. Both directions of a flow must be treated alike, or the host's NAT rules
+    /// would translate only one. A request from the host's own address is tracked, so its reply is too.
+    pub(super) fn untracked_local(&self) -> Option<Chain> {
+        let between_vips = self.versions().filter(|_| !self.datagrams_tracked()).map(|version| {
+            let (source, vips) =
+                if version.is_v4 { (Field::IpSaddr, VIPS4) } else { (Field::Ip6Saddr, VIPS6) };
+            let statements = vec![
+                Statement::In(Expr::Field(source), vips.into()),
+                version.for_vip(),
+                Statement::Compare(Expr::L4Proto, Op::Eq, UDP),
+                Statement::NoTrack,
+            ];
+            rule("A UDP health check from a VIP is untracked, like the packets of clients.", "", statements)
+        });
+        let why = "Packets that this host sends to itself. All others stay tracked, in both directions.";
+        self.knows_services().then(|| chain(LOCAL, "tracking of local packets", why, between_vips.collect()))
     }
 
     /// Whether conntrack sees the datagrams of any service. Then it sees all but those of the others' ports: an answer
@@ -227,7 +245,8 @@ impl Plan<'_> {
                 IpAddr::V6(v6) => (address6, Value::Ipv6(v6)),
             };
             rules.push(rule(
-                "Gossip: a full table of conntrack is not to cut this host off from the others.",
+                "Gossip is untracked, so that a full conntrack table does not cut this host off from the \
+                 others.",
                 "gossip",
                 vec![
                     Statement::Compare(Expr::Field(gossip_port), Op::Eq, Value::Number2(gossip.port())),

@@ -70,12 +70,12 @@ impl Plan<'_> {
                 );
             }
         }
-        let why = "Real servers whose answers IPVS translates.";
+        let why = "Real servers whose replies IPVS translates.";
         let servers = |name, kind, v4| Set {
             size: Some(SERVERS),
             ..fixed(name, kind, keys(v4), "real servers that answer to IPVS", why)
         };
-        let from = "The ports from which they answer.";
+        let from = "The ports from which they reply.";
         let ports =
             fixed(ANSWERED_FROM, KeyType::ProtocolPort, ports.into_iter().collect(), "their ports", from);
         vec![
@@ -101,7 +101,7 @@ impl Plan<'_> {
             let mut statements = self.sent_by_server(&of);
             statements.push(Statement::In(Expr::ProtocolFromPort, ANSWERED_FROM.into()));
             statements.push(Statement::NoTrack);
-            rule("IPVS has connections of its own.", "answers to IPVS", statements)
+            rule("IPVS tracks its own connections.", "answers to IPVS", statements)
         };
         self.versions().map(one).collect()
     }
@@ -118,7 +118,7 @@ impl Plan<'_> {
             "untranslated",
             Hook { place: Place::Postrouting, priority: BEHIND_SRCNAT },
             "no client must see a real server's own address",
-            "What real servers send, behind all translation.",
+            "Packets from real servers, after all address translation.",
             self.versions().map(one).collect(),
         ))
     }

@@ -19,10 +19,10 @@ pub const BUILT: bool = cfg!(has_program);
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// clang was missing when this program was built.
-    #[error("this onemac was built without clang, and so without its XDP program")]
+    #[error("this binary was built without clang, so it has no XDP program")]
     NotBuilt,
     /// The kernel refused the program.
-    #[error("the kernel does not take the XDP program: {0}")]
+    #[error("the kernel rejected the XDP program: {0}")]
     Load(String),
     /// A map could not be written or read.
     #[error("cannot {what} of the XDP program: {why}")]

@@ -175,14 +175,14 @@ fn who_is_fought_without_end_gives_its_slices_up_and_comes_back() -> Result<()> 
             }
         })
     };
-    scene.wait("h2 is out and tells why", || Ok(is_out(host)? && tells(host, "again and again")?))?;
+    scene.wait("h2 is out and tells why", || Ok(is_out(host)? && tells(host, "keeps changing")?))?;
     scene.served("while h2 is fought", &[1, 3])?;
     eprintln!("the others serve its clients after {:.1?}", from.elapsed());
     // h2 may begin anew at any moment.
     scene.wait("all say why h2 serves nobody", || {
         for host in scene.lab.hosts() {
             let why = &host.status()?["hosts"][1]["services"]["default"]["why"];
-            ensure!(why == "it is joining", "{} says of h2: {why}", host.name());
+            ensure!(why == "the host is joining", "{} says of h2: {why}", host.name());
         }
         Ok(true)
     })?;
@@ -190,7 +190,7 @@ fn who_is_fought_without_end_gives_its_slices_up_and_comes_back() -> Result<()> 
     ensure!(enemy.join().is_ok(), "the enemy panicked");
     scene.lab.wait_settled()?;
     scene.served("after the fight", &[1, 2, 3])?;
-    scene.wait("the warning to end", || Ok(!tells(host, "again and again")?))?;
+    scene.wait("the warning to end", || Ok(!tells(host, "keeps changing")?))?;
     scene.end(&[])
 }
 
@@ -228,7 +228,7 @@ fn rules_that_can_not_be_put_back_take_the_shared_device_down() -> Result<()> {
     // From the loss of the rules to the closing of the gate, no rule judges packets.
     let closed = Instant::now();
     scene.wait("h2 tells why it is out", || {
-        Ok(is_out(host)? && tells(host, "does not hold this host's rules")?)
+        Ok(is_out(host)? && tells(host, "cannot install the nftables rules")?)
     })?;
     scene.served("while h2 has no rules", &[1, 3])?;
     // The kernel answers for an address of a device that is down on every other card.
@@ -244,7 +244,7 @@ fn rules_that_can_not_be_put_back_take_the_shared_device_down() -> Result<()> {
     })?;
     ensure!(!tells(host, "rules")?, "{}", host.status()?["warnings"]);
     let log = host.agent_log(1000);
-    ensure!(!log.contains("clients do not reach this host"), "{log}");
+    ensure!(!log.contains("VIP traffic reaches other hosts but not this one"), "{log}");
     scene.end(&[(from, closed)])
 }
 
@@ -388,7 +388,7 @@ fn a_service_device_may_change_its_address_and_its_largest_packet() -> Result<()
     scene.served("with MTU 1200", &[1, 3])?;
     host.netns().ip("link set eth0 mtu 1500")?;
     host.netns().sysctl(&[("net.ipv6.conf.eth0.disable_ipv6", "1")])?;
-    scene.wait("h2 tells that IPv6 is off", || tells(host, "IPv6 is switched off on eth0"))?;
+    scene.wait("h2 tells that IPv6 is off", || tells(host, "IPv6 is disabled on eth0"))?;
     scene.served("without IPv6", &[1, 3])?;
     host.netns().sysctl(&[("net.ipv6.conf.eth0.disable_ipv6", "0")])?;
     host.netns().ip(&format!("addr replace {}/64 dev eth0 nodad", host.v6()))?;

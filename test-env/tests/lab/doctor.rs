@@ -53,7 +53,7 @@ fn a_healthy_cluster_is_healthy_and_a_dead_host_is_not() -> Result<()> {
     let lab = Lab::build(&plan)?;
     let host = lab.host(1);
     let (code, report) = examine(host, &[])?;
-    ensure!(code == 3 && bad(&report)[0]["what"] == "no agent runs here", "{code} {report:#}");
+    ensure!(code == 3 && bad(&report)[0]["what"] == "no agent is running on this host", "{code} {report:#}");
     is_content(before_start(host)?)?;
 
     lab.start_agents()?;
@@ -69,7 +69,7 @@ fn a_healthy_cluster_is_healthy_and_a_dead_host_is_not() -> Result<()> {
     // The doctor is also content with the file that the agent runs with.
     is_content(before_start(host)?)?;
     let text = host.onemac(&["doctor"])?.stdout;
-    ensure!(text.contains("ok  the agent answers: host h1 of cluster lab"), "{text}");
+    ensure!(text.contains("ok  the agent is running: host h1 of cluster lab"), "{text}");
 
     host.netns()
         .run("nft", &["table inet f { chain i { type filter hook input priority 0; policy drop; }; }"])?;
@@ -79,11 +79,11 @@ fn a_healthy_cluster_is_healthy_and_a_dead_host_is_not() -> Result<()> {
     host.netns().run("nft", &["delete table inet f"])?;
 
     std::fs::write(host.definition_path(), "cluster: [")?;
-    finds(examine(host, &[])?, &["could not start again", "cluster.yaml"])?;
+    finds(examine(host, &[])?, &["could not restart", "cluster.yaml"])?;
     host.write_definition(lab.definition())?;
 
     lab.host(3).kill_agent();
-    let is_missed = || Ok(finds(examine(host, &[])?, &["h3 is gone", "check that machine"]).is_ok());
+    let is_missed = || Ok(finds(examine(host, &[])?, &["host h3 is down", "check the machine"]).is_ok());
     lab.wait_until("h3 to be missed", PATIENCE, is_missed)?;
     Ok(())
 }
@@ -105,7 +105,7 @@ fn an_agent_says_by_itself_what_takes_its_clients() -> Result<()> {
     host.ip(&format!("link add other type veth peer name there\naddr add {}/32 dev other", addr::VIP4))?;
     lab.wait_until("the agent to say it", 3 * PATIENCE, || {
         let warnings = lab.host(1).status()?["warnings"].to_string();
-        for words in ["drops every client of dns", "already on this host's device other"] {
+        for words in ["drops every client of dns", "already configured on interface other"] {
             ensure!(warnings.contains(words), "{warnings}");
         }
         Ok(true)
@@ -117,11 +117,14 @@ fn an_agent_says_by_itself_what_takes_its_clients() -> Result<()> {
         ensure!(told.len() == 2 && told.iter().all(|what| what.starts_with("h1: ")), "{told:?}");
         Ok(true)
     })?;
-    finds(examine(lab.host(1), &[])?, &["already on this host's device other"])?;
+    finds(examine(lab.host(1), &[])?, &["already configured on interface other"])?;
 
     // A continuing agent does not end because of it: its connections would break.
     let restarted = lab.host(1).onemac(&["restart"])?;
-    ensure!(restarted.code == 0 && restarted.stdout.contains("same incarnation"), "{restarted:?}");
+    ensure!(
+        restarted.code == 0 && restarted.stdout.contains("without interrupting traffic"),
+        "{restarted:?}"
+    );
     lab.host(1).kill_agent();
     lab.host(1).start_agent()?;
     lab.wait_settled()?;
@@ -141,7 +144,7 @@ fn timeouts_of_conntrack_that_break_quiet_clients_in_moves_are_named() -> Result
         ensure!(!host.onemac(&["status"])?.stdout.contains(&setting));
         host.netns().sysctl(&[(&setting, "5")])?;
         let report = examine(host, &[])?.1.to_string();
-        ensure!(report.contains("silent for 5 s") && report.contains(&setting), "{report}");
+        ensure!(report.contains("idle for 5 s") && report.contains(&setting), "{report}");
         ensure!(host.onemac(&["status"])?.stdout.contains(&setting));
     }
     Ok(())
@@ -156,7 +159,7 @@ fn what_would_go_wrong_is_said_before_the_first_start() -> Result<()> {
 
     // The wrong host, and a port that is in use.
     let file = first.definition_path().display().to_string();
-    finds(examine(first, &[&file, "--host", "h2"])?, &["no address", "--host"])?;
+    finds(examine(first, &[&file, "--host", "h2"])?, &["does not have the address", "--host"])?;
     let taken = first.netns().within(|| Ok(UdpSocket::bind((first.v4(), 7946))?))?;
     finds(before_start(first)?, &["cannot listen for gossip", "ss -ulpn"])?;
     drop(taken);
@@ -167,7 +170,7 @@ fn what_would_go_wrong_is_said_before_the_first_start() -> Result<()> {
     second.netns().ip(&format!("addr add {vip}/32 dev eth0"))?;
     let found = before_start(second)?;
     finds(found.clone(), &["secret", "chmod 600"])?;
-    finds(found, &["shared address", "ip addr del"])?;
+    finds(found, &["VIP", "ip addr del"])?;
     // Another host notices that address on the wire.
     finds(before_start(third)?, &["already used by", &second.mac()])?;
     second.netns().ip(&format!("addr del {vip}/32 dev eth0"))?;

@@ -319,7 +319,7 @@ fn ensure_doctor_says(lab: &Lab, closed: bool) -> Result<()> {
         let drops = said.contains(&format!("drops every client of dns ({protocol} 53 at {})", addr::VIP4));
         ensure!(drops == closed, "{protocol}:\n{said}");
     }
-    ensure!(said.contains("no firewall rule here drops gossip"), "{said}");
+    ensure!(said.contains("no firewall rule on this host drops gossip"), "{said}");
     Ok(())
 }
 
@@ -492,7 +492,7 @@ fn a_port_that_docker_publishes_is_served_on_the_shared_address() -> Result<()> 
     let answer = ask_udp(lab.clients(), client_v4(1)[0], vip, 50, Duration::from_secs(2));
     ensure!(answer.is_err(), "{answer:?}");
     let said = lab.host(1).onemac(&["doctor"])?.stdout;
-    ensure!(said.contains("published port 9000/udp is not reached at the shared addresses"), "{said}");
+    ensure!(said.contains("published port 9000/udp is not reachable through the VIPs"), "{said}");
     let own = SocketAddr::new(lab.host(1).v4().into(), PORT);
     let (who, _) = ask_udp(lab.clients(), client_v4(1)[0], own, 50, PATIENCE)?;
     ensure!(who == "h1", "{who}");
@@ -528,11 +528,11 @@ fn published_ports_and_answers_that_rules_lose_are_named_on_every_host() -> Resu
         })
     };
     let _container = publish(&lab, lab.host(1))?;
-    wait_named("do not reach the container that has published port 9000/udp")?;
+    wait_named("does not reach the container that has published port 9000/udp")?;
     let rules = "table inet out { chain output { type filter hook output priority filter; policy drop; \
                  ct state established,related accept; oif lo accept; meta l4proto { icmp, ipv6-icmp } accept; \
                  udp dport 7946 accept; udp sport 9000 accept; }; }";
     lab.host(1).netns().run("iptables", &["-t", "nat", "-F"])?;
     lab.host(1).netns().run("nft", &[rules])?;
-    wait_named("drops the answers to clients of udp 53").map(drop)
+    wait_named("drops the replies to clients of udp 53").map(drop)
 }

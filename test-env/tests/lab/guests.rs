@@ -66,11 +66,11 @@ fn guests_beside_the_shared_device_are_named() -> Result<()> {
     let host = lab.host(1);
     host.netns().ip("link add tap7 link eth0 type macvlan mode bridge")?;
     let said = host.onemac(&["doctor"])?.stdout;
-    ensure!(said.contains("the guests of tap7 cannot use the shared addresses"), "{said}");
+    ensure!(said.contains("guests attached through tap7 cannot reach the VIPs"), "{said}");
     let (netns, prober) = guest(&lab, host, "link set tap7 name eth7\nlink set eth7 netns GUEST name eth0")?;
     ensure!(prober.udp()?.answered_once() == 0, "it works by now: change docs/devices.md");
     let said = host.onemac(&["doctor"])?.stdout;
-    ensure!(said.contains("in another namespace cannot use the shared addresses"), "{said}");
+    ensure!(said.contains("in another namespace cannot reach the VIPs"), "{said}");
     // A second card of the guest leads to its host.
     host.netns().ip(&format!(
         "link add cable type veth peer name eth1 netns {}\nlink set cable up\naddr add 10.99.0.1/30 dev cable",

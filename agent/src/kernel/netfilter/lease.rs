@@ -194,7 +194,7 @@ impl LeaseThread {
             }
             // While the device is down no packet comes in, and the rules have not changed.
             Err(error @ Error::DeviceDown { .. }) => {
-                let advice = "this host answers nothing until then";
+                let advice = "this host serves no clients until the interface is up";
                 self.shared.warnings.raise(RENEWAL, error.to_string(), advice);
                 Ok(())
             }
@@ -217,11 +217,11 @@ impl LeaseThread {
             return self.shared.warnings.clear(RENEWAL);
         }
         let what = format!(
-            "each renewal of the lease is an nftables transaction: frames that this host sends itself on {device} do not \
-             pass the rules of table netdev onemac",
+            "every lease renewal needs an nftables transaction, because the agent's renewal frames on \
+             {device} do not reach table netdev onemac",
         );
-        let advice = "other users of nftables wait for each renewal: look for other programs' egress chains on that \
-                      device (`nft list hooks`)";
+        let advice = "this delays other users of nftables; run `nft list hooks` and look for another program's \
+             egress chain on that interface";
         self.shared.warnings.raise(RENEWAL, what, advice);
     }
 

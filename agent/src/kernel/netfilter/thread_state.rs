@@ -201,10 +201,14 @@ impl State {
         for service in cut::given_up(&from.services, &self.wanted.services) {
             match cut::cut(&self.wanted, service) {
                 Ok(0) => {}
-                Ok(count) => tracing::info!("{count} connections of {} have been cut", service.name),
+                Ok(count) => tracing::info!(
+                    "closed {count} connections of service {}, which this host no longer serves",
+                    service.name
+                ),
                 Err(error) => tracing::warn!(
-                    "the connections of {} cannot be cut ({error}; the kernel needs CONFIG_INET_DIAG_DESTROY): clients \
-                     are cut off, and the server notices by itself",
+                    "cannot close the connections of service {}: {error} (the kernel needs \
+                     CONFIG_INET_DIAG_DESTROY); their packets are dropped, and the server will time them \
+                     out",
                     service.name
                 ),
             }
@@ -305,7 +309,8 @@ impl State {
             Ok(differences) => {
                 if let Some(difference) = differences.first() {
                     self.repaired(format!(
-                        "another program changed the rules: {difference}; the agent restores them"
+                        "another program changed onemac's nftables rules ({difference}); the agent restores \
+                         them"
                     ));
                     self.reinstall();
                 }
@@ -326,10 +331,14 @@ impl State {
         };
         self.shared.warnings.raise(
             MISDIRECTED,
-            format!("{first} sends clients' packets to this host's own MAC address: the other hosts' clients get no answer"),
             format!(
-                "clear the ARP and neighbour entries of the shared addresses on that machine, a router perhaps; a static entry must \
-                 name {}, and no route may lead to them by way of this host",
+                "{first} sends VIP traffic to this host's own MAC address instead of the cluster MAC, so \
+                 the clients of the other hosts get no reply"
+            ),
+            format!(
+                "clear the ARP and neighbour entries for the VIPs on that machine, which is probably a \
+                 router; a static entry must point to {}, and no route to a VIP may use this host as its \
+                 next hop",
                 self.wanted.cluster_mac
             ),
         );
@@ -341,7 +350,7 @@ impl State {
 
     /// After a failure the state of the kernel is unknown: everything is installed anew.
     fn repair(&mut self, error: &Error) -> bool {
-        tracing::warn!("{error}; the agent installs the rules anew");
+        tracing::warn!("{error}; reinstalling the nftables rules");
         self.reinstall()
     }
 
@@ -371,14 +380,16 @@ impl State {
             let gate = self.shared.gate.close(&self.wanted.vips);
             if let Err(error) = gate {
                 tracing::error!(
-                    "cannot take the shared device down, although its rules do not stand: {error}"
+                    "the nftables rules are missing, and the macvlan interface cannot be taken down: \
+                     {error}"
                 );
             }
         } else {
             self.sieve.follow(&self.wanted);
         }
-        let what = refused.as_ref().map(|why| format!("the kernel does not hold this host's rules: {why}"));
-        let advice = "the shared device is down until it does; the agent tries again every second";
+        let what = refused.as_ref().map(|why| format!("cannot install the nftables rules: {why}"));
+        let advice =
+            "this host serves no clients until they are installed; the agent tries again every second";
         self.shared.warnings.set("rules", what, advice);
         self.refused = refused;
         if turns {
@@ -391,7 +402,7 @@ impl State {
     fn open_gate(&mut self) -> std::result::Result<(), String> {
         self.check();
         self.refused.clone().map_or(Ok(()), Err)?;
-        self.shared.gate.open().map_err(|error| format!("cannot bring the shared device up: {error}"))
+        self.shared.gate.open().map_err(|error| format!("cannot bring the macvlan interface up: {error}"))
     }
 }
 

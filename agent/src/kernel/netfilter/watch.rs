@@ -68,6 +68,6 @@ fn open() -> io::Result<Socket> {
 
 fn warn(error: impl std::fmt::Display) {
     tracing::warn!(
-        "cannot watch for changes to the rules, so the agent checks them once a second only: {error}"
+        "cannot subscribe to nftables changes, so the agent checks its rules only once a second: {error}"
     );
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::numbered::{Clients, Load};
-use onemac_test_env::{Chatter, Host, Lab, Plan, Snapshot, addr, neighbour_v4, owned_slices};
+use onemac_test_env::{Chatter, Host, Lab, Plan, Server, Snapshot, addr, neighbour_v4, owned_slices};
 
 use super::support::*;
 
@@ -32,7 +32,8 @@ fn ensure_unnoticed(
 ) -> Result<()> {
     let mut switch = lab.switch().watch(lab.dir())?;
     let clients = Clients::start(lab.clients(), LOAD)?;
-    let _chatter = Chatter::start(lab.host(1));
+    // It sends from the unicast cluster MAC, which the other link modes do not have.
+    let _chatter = (!lab.definition().more.contains("link:")).then(|| Chatter::start(lab.host(1)));
     let is_over = &AtomicBool::new(false);
     thread::scope(|scope| {
         let talk = |connection: &mut Connection| {
@@ -83,10 +84,10 @@ fn twenty_reloads_reset_no_connection_and_duplicate_no_reply() -> Result<()> {
 }
 
 /// Flushes the rules of h1 while its agent cannot restore them, and leaves it so for a while.
-fn ensure_fenced_without_agent(plan: &Plan, signal: Signal) -> Result<Lab> {
+fn ensure_fenced_without_agent(plan: &Plan, signal: Signal) -> Result<(Lab, Vec<Server>)> {
     let lab = Lab::build(plan)?;
     lab.start_responders()?;
-    let _servers = serve(&lab)?;
+    let servers = serve(&lab)?;
     let mut connections = connect_clients(&lab)?;
     connections.retain(|connection| connection.host == "h2");
     match signal {
@@ -98,13 +99,13 @@ fn ensure_fenced_without_agent(plan: &Plan, signal: Signal) -> Result<Lab> {
         lab.router().ip("neigh flush all")?;
         lab.wait_settled().map(drop)
     })?;
-    Ok(lab)
+    Ok((lab, servers))
 }
 
 #[test]
 #[ignore = "needs root"]
 fn flushed_host_with_a_dead_agent_stays_silent() -> Result<()> {
-    let lab = ensure_fenced_without_agent(&pair(""), Signal::SIGKILL)?;
+    let (lab, _servers) = ensure_fenced_without_agent(&pair(""), Signal::SIGKILL)?;
     lab.host(1).start_agent()?;
     lab.wait_settled()?;
     wait_clean(&lab)
@@ -119,7 +120,7 @@ fn flushed_host_stays_silent_with_a_multicast_cluster_mac() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn flushed_host_with_a_hung_agent_stays_silent_and_clean_is_refused() -> Result<()> {
-    let lab = ensure_fenced_without_agent(&pair(""), Signal::SIGSTOP)?;
+    let (lab, _servers) = ensure_fenced_without_agent(&pair(""), Signal::SIGSTOP)?;
     let host = lab.host(1);
     let clean = host.onemac(&["clean"])?;
     ensure!(clean.code != 0 && clean.stderr.contains("agent"), "{clean:?}");
@@ -171,10 +172,8 @@ fn second_nic_of_a_flushed_host_answers_no_arp_request_for_the_vip() -> Result<(
         host.netns().name(),
         bridge.trim()
     ))?;
+    host.netns().sysctl(&[("net.ipv6.conf.eth1.disable_ipv6", "1")])?;
     host.netns().ip("link set eth1 up\naddr add 192.0.2.99/24 dev eth1 metric 100")?;
-    lab.wait_until("the link-local address", PATIENCE, || {
-        Ok(host.netns().ip("addr show eth1")?.contains("fe80"))
-    })?;
     let before = Snapshot::take(host.netns())?;
     host.start_agent()?;
     lab.wait_settled()?;

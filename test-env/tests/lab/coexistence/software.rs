@@ -77,7 +77,7 @@ pub fn podman(lab: &Lab, host: &Host) -> Result<Process> {
     run_isolated(lab, host.netns(), "podman", &script)
 }
 
-/// Enables ufw with Debian's files, and opens these ports and that of gossip.
+/// Enables ufw with Debian's files, and opens these ports, that of gossip, and the one that the container publishes.
 pub fn ufw(host: &Host, ports: &[u16]) -> Result<()> {
     let files = OwnFiles::new(host, &["/etc/ufw", "/etc/default", "/run"])?;
     files.copy(&["/etc/default/ufw"], "/etc/default")?;
@@ -89,6 +89,7 @@ pub fn ufw(host: &Host, ports: &[u16]) -> Result<()> {
     for port in ports.iter().chain(&[7946]) {
         files.run("ufw", &["allow", &port.to_string()])?;
     }
+    files.run("ufw", &["route", "allow", &PUBLISHED.to_string()])?;
     files.run("ufw", &["--force", "enable"]).map(drop)
 }
 
@@ -101,8 +102,8 @@ pub const KUBE_PROXY: &str = "table inet kube {
 
 /// Masquerades everything from the LAN, whichever interface it leaves through.
 pub const LAN_MASQUERADE: &str = "table ip lan {
-    chain postrouting { type nat hook postrouting priority srcnat; ip saddr 192.0.2.0/24 ip daddr 192.0.2.53 masquerade fully-random;
-        ip saddr 192.0.2.0/24 masquerade; }
+    chain postrouting { type nat hook postrouting priority srcnat;
+        ip saddr 192.0.2.0/24 ip daddr 192.0.2.53 masquerade fully-random; ip saddr 192.0.2.0/24 masquerade; }
 }";
 
 /// Restores the mark of a connection, as routers with several uplinks do.
