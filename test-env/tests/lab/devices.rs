@@ -312,8 +312,9 @@ fn a_host_is_out_while_its_service_device_is_gone_or_down() -> Result<()> {
         let link = host.netns().run("ip", &["-o", "link", "show", "dev", "eth0"])?;
         let index = link.split(':').next().filter(|_| same_index).map(str::parse).transpose()?;
         host.pull_card()?;
-        scene
-            .wait("h2 tells that its device is gone", || Ok(is_out(host)? && tells(host, "eth0 is gone")?))?;
+        scene.wait("h2 tells that its device is gone", || {
+            Ok(is_out(host)? && tells(host, "eth0 has disappeared")?)
+        })?;
         scene.served("without the card of h2", &[1, 3])?;
         host.put_card(index)?;
         scene.lab.wait_settled()?;
