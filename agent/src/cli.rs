@@ -56,7 +56,7 @@ fn client_address(text: &str) -> Result<IpAddr, String> {
 /// Selects the agent.
 #[derive(Args, Debug)]
 pub struct RunDir {
-    /// The agent's run directory, which contains its control socket.
+    /// The agent's run directory.
     #[arg(long, value_name = "DIR", default_value = DEFAULT_RUN_DIR)]
     pub run_dir: PathBuf,
 }
@@ -104,6 +104,8 @@ pub enum Command {
         #[arg(default_value = DEFAULT_DEFINITION)]
         file: PathBuf,
     },
+    /// Print the JSON Schema of the config file, for completion and validation in editors.
+    Schema,
     /// Show the nftables rules, interfaces and sysctls that the agent would set up. Does not need root.
     Plan {
         /// The config file.
@@ -337,7 +339,7 @@ pub enum Command {
         /// Wait a few seconds, and clean up only if no agent has started.
         #[arg(long, hide = true)]
         left: bool,
-        /// The crashed agent's run directory, which holds the original sysctl values.
+        /// The crashed agent's run directory.
         #[command(flatten)]
         run_dir: RunDir,
     },
@@ -367,9 +369,9 @@ pub enum Command {
     },
     /// Convert a keepalived or ipvsadm configuration to a onemac config file.
     ///
-    /// The result is written to standard output and passes `onemac check`. Values that you must fill in, and settings
-    /// that could not be converted, are reported on standard error. The exit code is 1 if any setting could not be
-    /// converted.
+    /// The result is written to standard output and passes `onemac check`. Notes on standard error mark values to check
+    /// (`review`), behaviour that will change (`differs`) and settings that were not recognised (`unknown`). The exit code
+    /// is 1 if any note is marked `differs` or `unknown`.
     Import {
         /// The format of the input.
         #[command(subcommand)]

@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
+use crate::conditions::LocalFault;
 use crate::warnings::Warnings;
 
 /// Limit of waiting lines: minutes of a busy agent, and some hundred KiB.
 const QUEUE: usize = 2048;
 
-/// Key of the warning about lost lines, and time for which it stands after the last loss.
-const WARNING: &str = "log";
+/// How long the warning about dropped lines lasts after the last loss.
 const WARNING_STANDS: Duration = Duration::from_secs(600);
 
 /// The queue of lines. Clones share it.
@@ -90,13 +90,9 @@ impl Log {
     pub fn warn_of_losses(&self, before: Losses, warnings: &Warnings) -> Losses {
         let losses = self.losses();
         if losses.goes_on {
-            let what = "the agent is dropping log lines because the log destination is blocked or closed";
-            let advice = "check the journal (`systemctl status systemd-journald`), or the program or disk that receives the log";
-            warnings.raise_for(WARNING, WARNING_STANDS, what, advice);
+            warnings.raise_fault_for(WARNING_STANDS, LocalFault::LogBlocked);
         } else if losses != before {
-            let what = format!("{} log lines were dropped; logging has resumed", losses.lines);
-            let advice = "check why the log destination (the journal, a pipe or a file) was blocked";
-            warnings.raise_for(WARNING, WARNING_STANDS, what, advice);
+            warnings.raise_fault_for(WARNING_STANDS, LocalFault::LogLinesDropped { count: losses.lines });
         }
         losses
     }

@@ -8,8 +8,9 @@ use crate::conditions::{Unhealthy, subject_state};
 use crate::messages::{About, Status, Warning};
 use crate::names::{natural, some};
 
-/// Longest part of a check's error that is shown, in characters. Commands write anything.
-const SHOWN: usize = 100;
+/// Maximum length of a health check's error, in characters. A check command can print anything, but an ordinary error must fit,
+/// because it often ends with the fix.
+const ERROR_CHARS: usize = 300;
 /// Maximum number of sentences above one remedy.
 const SENTENCES: usize = 3;
 
@@ -183,7 +184,7 @@ fn brief(text: &str) -> String {
     let is_shown = |c: &char| !c.is_control() && *c != char::REPLACEMENT_CHARACTER;
     let shown: String = text.chars().filter(is_shown).collect();
     let line = shown.split_whitespace().collect::<Vec<_>>().join(" ");
-    match line.char_indices().nth(SHOWN) {
+    match line.char_indices().nth(ERROR_CHARS) {
         Some((end, _)) => format!("{}...", line[..end].trim_end()),
         None => line,
     }
@@ -242,6 +243,13 @@ mod tests {
     }
 
     #[test]
+    fn advice_at_the_end_of_an_error_is_kept() {
+        let error = "/usr/bin/killall exited with status 1: haproxy(7): Operation not permitted haproxy: no process found \
+                     (the check runs as nobody; set `user: root` if it needs privileges)";
+        assert_eq!(told(&[("web", "a", error)]), [format!("service web is unhealthy on a: {error}")]);
+    }
+
+    #[test]
     fn long_errors_and_many_causes_are_shortened() {
         let long = "y ".repeat(500_000);
         let said = told(&[
@@ -250,7 +258,7 @@ mod tests {
             ("c", "a", "1"),
             ("d", "a", "2"),
         ]);
-        assert!(said.iter().all(|line| line.len() < SHOWN + 40), "{said:?}");
+        assert!(said.iter().all(|line| line.len() < ERROR_CHARS + 40), "{said:?}");
         assert_eq!(said.len(), SENTENCES);
         let binary = told(&[("b", "a", "\u{fffd}ELF\u{fffd}\u{fffd} \n x")]);
         assert_eq!(binary, ["service b is unhealthy on a: ELF x"]);

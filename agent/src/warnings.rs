@@ -12,12 +12,12 @@ use onemac_core::time::Time;
 use parking_lot::Mutex;
 
 use crate::clock;
-use crate::conditions::Code;
+use crate::conditions::{Code, Condition, LocalFault, Text};
 use crate::events::{Events, Kind, Level, News};
 use crate::messages::Warning;
 
 /// Key of the warning that the command of `on_event` fails.
-pub const ON_EVENT: &str = "on_event";
+const ON_EVENT: &str = "on_event";
 
 /// Keys of warnings about faults that harm this host's clients, or soon will: the operators of all hosts see them.
 const OF_CLIENTS: [&str; 10] = [
@@ -81,6 +81,21 @@ impl Warnings {
     pub fn raise_for(&self, key: &'static str, lasts: Duration, what: impl Into<String>, advice: &str) {
         self.ends.lock().insert(key, clock::now() + lasts);
         self.raise(key, what, advice);
+    }
+
+    /// Raises a fault with this code, or clears it if there is none.
+    pub fn set_fault(&self, code: &Code, fault: Option<LocalFault>) {
+        match fault.map(|fault| Condition::Local(fault).text()) {
+            Some(Text { what, advice }) => self.raise(code.kind(), what, advice),
+            None => self.clear(code.kind()),
+        }
+    }
+
+    /// Raises a fault that clears itself after this time.
+    pub fn raise_fault_for(&self, lasts: Duration, fault: LocalFault) {
+        let code = fault.code();
+        self.ends.lock().insert(code.kind(), clock::now() + lasts);
+        self.set_fault(code, Some(fault));
     }
 
     /// Clears the warnings whose time is over.

@@ -273,6 +273,12 @@ fn explain_lists_and_explains_every_code() {
 }
 
 #[test]
+fn schema_describes_the_config_keys() {
+    let schema = json(&["schema"]);
+    assert!(["cluster", "vips", "hosts"].iter().all(|key| schema["properties"][key].is_object()), "{schema}");
+}
+
+#[test]
 fn wrong_usage_is_two() {
     for args in [&["sttus"][..], &["plan"], &["owner", "192.0.2.1", "--alive", "ns1"], &[]] {
         bad(2, args);

@@ -17,6 +17,7 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
         ],
     ),
     ("check", &[("onemac check /etc/onemac/cluster.yaml", "Validate the installed config file")]),
+    ("schema", &[("onemac schema", "Print the schema, to save it for your editor")]),
     (
         "plan",
         &[
@@ -124,9 +125,8 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
     (
         "import keepalived",
         &[(
-            "onemac import keepalived /etc/keepalived/keepalived.conf",
-            "Convert a keepalived \
-         configuration and print the result",
+            "onemac import keepalived lb1.conf lb2.conf",
+            "Convert the files of both nodes of a keepalived pair",
         )],
     ),
     (
@@ -152,7 +152,8 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
 /// Related commands of each command.
 pub(crate) const RELATED: &[(&str, &[&str])] = &[
     ("run", &["check", "replay", "clean"]),
-    ("check", &["plan", "doctor"]),
+    ("check", &["plan", "doctor", "schema"]),
+    ("schema", &["check"]),
     ("plan", &["check"]),
     ("owner", &["slices", "status"]),
     ("status", &["explain", "doctor", "top", "events", "metrics"]),

@@ -49,6 +49,10 @@ pub fn execute(command: Command) -> Result<()> {
             run::run(&config, host.as_deref(), record.as_deref(), &run_dir)
         }
         Command::Check { file } => check(&file),
+        Command::Schema => {
+            print!("{}", onemac_definition::json_schema());
+            Ok(())
+        }
         Command::Plan { file, host, alive, short, json } => {
             let plan = plan_of(&file, host.as_deref(), alive.as_deref())?;
             match json {

@@ -50,18 +50,18 @@ pub fn describe(event: &Event) -> (Level, String) {
             "the lease expired because the kernel did not apply its renewal in time (check for CPU starvation or slow \
              nftables transactions)",
         ),
-        Event::Deaf => rejoins("the VIP interface is receiving no traffic although other hosts are up"),
-        Event::Unanswered => {
-            rejoins("too few cluster hosts respond, and neither do the router or other neighbours")
-        }
+        Event::Deaf => rejoins("the VIP interface is receiving no traffic from any other machine"),
+        Event::Unanswered => rejoins(
+            "too few cluster hosts respond, and probes show that this host's own network path is down",
+        ),
         Event::NewerVersion { hosts } => {
             rejoins(&format!("a newer, incompatible protocol version is in use on {}", hosts.join(", ")))
         }
         Event::Outvoted { hosts } => (
             Warn,
             format!(
-                "a larger group of hosts ({}) is serving with a different configuration; this host keeps its existing \
-                 connections but takes no new ones until the configurations match",
+                "other hosts ({}) are serving with a different configuration that takes precedence; this host keeps its \
+                 existing connections but takes no new ones until the configurations match",
                 hosts.join(", ")
             ),
         ),

@@ -4,17 +4,20 @@
 //! nothing may depend on it.
 //!
 //! - `codes` is the table of stable codes, with the explanations that `onemac explain` prints.
-//! - `text`, `hold` and `event` turn conditions, hold reasons and the core's events into text.
+//! - `text` turns conditions into text, with `hold`, `local` and `rotation` for three groups of them.
+//! - `event` does the same for the core's events.
 //! - `health` decodes the reason why a service counts as unhealthy.
 //! - `reference` renders the table for the terminal and for the manual.
 //!
-//! Subsystems that report through [`crate::warnings`] write their own text, and get their code from the warning's key.
+//! Warnings from the kernel and probe modules still carry their own text, and get their code from their key or kind.
 
 pub mod codes;
 pub mod event;
 mod health;
 mod hold;
+mod local;
 pub mod reference;
+mod rotation;
 mod text;
 
 use onemac_core::node::HoldReason;
@@ -23,10 +26,13 @@ pub use self::codes::Code;
 use self::codes::{cluster, config, network, service};
 pub use self::health::Unhealthy;
 pub use self::hold::HoldContext;
+pub use self::local::LocalFault;
+pub use self::rotation::RotationStage;
 pub use self::text::{Text, host_state, subject_state};
 use crate::messages::{About, Problem};
+use crate::secret::SecretId;
 
-/// Something that is wrong with the cluster, as seen from this host.
+/// Something that is wrong with the cluster or with this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
     /// This host is running but must not serve. `outage`: no other host is serving either.
@@ -73,6 +79,21 @@ pub enum Condition {
     ServiceUnhealthy { service: String, host: String, reason: String, failover: Failover },
     /// A real server's health check is failing.
     RealServerUnhealthy { service: String, server: String, reason: String },
+    /// A subsystem of this agent has a fault.
+    Local(LocalFault),
+    /// A secret rotation is unfinished. `accepted` lists this host's secrets, the newest first.
+    SecretRotation { accepted: Vec<SecretId>, file: String, stage: RotationStage },
+    /// These peers run an older release, which supports only `cluster_protocol`.
+    MixedVersions { hosts: Vec<String>, cluster_protocol: u8, own_protocol: u8 },
+    /// Without this host, the `remaining` hosts would have no quorum. Starting one of the `absent` hosts would restore it if
+    /// `one_suffices`; otherwise it takes several.
+    LeavingLosesQuorum {
+        host: String,
+        remaining: Vec<String>,
+        configured: usize,
+        absent: Vec<String>,
+        one_suffices: bool,
+    },
 }
 
 /// Why a host normally takes no new clients of a service.
@@ -99,6 +120,8 @@ pub enum Failover {
 /// How a condition affects clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {
+    /// Nothing is wrong yet. The status lists this under `notes`.
+    Notice,
     /// Clients are still served, but with less redundancy or capacity.
     Warning,
     /// Clients get no reply, or replies from two hosts. This is `urgent` in the status.
@@ -129,6 +152,10 @@ impl Condition {
             Self::LastResort { .. } => &service::LAST_RESORT,
             Self::ServiceUnhealthy { .. } => &service::SERVICE_UNHEALTHY,
             Self::RealServerUnhealthy { .. } => &service::REAL_SERVER_UNHEALTHY,
+            Self::Local(fault) => fault.code(),
+            Self::SecretRotation { .. } => &config::SECRET_ROTATION,
+            Self::MixedVersions { .. } => &config::MIXED_VERSIONS,
+            Self::LeavingLosesQuorum { .. } => &cluster::LEAVING_LOSES_QUORUM,
         }
     }
 
@@ -138,8 +165,10 @@ impl Condition {
             Self::Held { outage: true, .. }
             | Self::HostDown { partitioned: true, .. }
             | Self::LeaseExpired
+            | Self::Local(LocalFault::GossipAddressMissing { .. })
             | Self::ServiceUnserved { .. }
             | Self::ServiceUnhealthy { .. } => Severity::Critical,
+            Self::MixedVersions { .. } | Self::LeavingLosesQuorum { .. } => Severity::Notice,
             _ => Severity::Warning,
         }
     }
@@ -162,7 +191,7 @@ impl Condition {
     fn kind(&self) -> &'static str {
         match self {
             Self::Held { .. } => codes::HELD_KIND,
-            _ => self.code().kinds.first().copied().unwrap_or_default(),
+            _ => self.code().kind(),
         }
     }
 }

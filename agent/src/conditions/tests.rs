@@ -1,4 +1,6 @@
 use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
 
 use onemac_decisions::health::{HELD_OUT, RETURNS, UNTRIED};
 use serde_json::{Value, json};
@@ -78,4 +80,36 @@ fn health_reasons_keep_their_wire_format() {
     assert_eq!(Unhealthy::decode("it is well, and waits for `preempt_delay`"), Unhealthy::PreemptDelay);
     let faults = [UNTRIED, RETURNS, HELD_OUT, "refused"].map(|reason| Unhealthy::decode(reason).is_fault());
     assert_eq!(faults, [false, false, true, true]);
+}
+
+/// Returns the keys that a source file raises warnings with, where they are literals or constants of that file.
+fn warning_keys(source: &str) -> Vec<String> {
+    let source: String = source.split("#[cfg(test)]\nmod tests").next().unwrap().split_whitespace().collect();
+    let calls = ["raise", "raise_for", "raise_warning", "set"].map(|method| format!("warnings.{method}("));
+    let arguments = calls.iter().flat_map(|call| source.split(call.as_str()).skip(1));
+    let key = |arguments: &str| {
+        let first = arguments.split(',').next()?;
+        let literal = source.split_once(&format!("const{first}:&str=")).map_or(first, |(_, value)| value);
+        Some(literal.strip_prefix('"')?.split('"').next()?.to_owned())
+    };
+    arguments.filter_map(key).collect()
+}
+
+#[test]
+fn every_warning_key_has_a_code() {
+    // `warning_keys` drops all whitespace.
+    let known: BTreeSet<String> =
+        Code::all().flat_map(|code| code.kinds).map(|key| key.replace(' ', "")).collect();
+    let (mut paths, mut checked) = (vec![PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/src"))], 0);
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            paths.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+        } else if path.extension().is_some_and(|extension| extension == "rs") && !path.ends_with("tests.rs") {
+            for key in warning_keys(&fs::read_to_string(&path).unwrap()) {
+                assert!(known.contains(&key), "{}: add the key `{key}` to conditions/codes/", path.display());
+                checked += 1;
+            }
+        }
+    }
+    assert!(checked > 20, "only {checked} warnings were found");
 }

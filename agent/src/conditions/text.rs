@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Condition, Excluded, Failover, Unhealthy, hold};
+use super::{Condition, Excluded, Failover, Unhealthy, hold, rotation};
 
 /// A condition in words.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +26,32 @@ impl Condition {
     pub fn text(&self) -> Text {
         match self {
             Self::Held { reason, context, .. } => hold::text(reason, context),
+            Self::Local(fault) => fault.text(),
+            Self::SecretRotation { accepted, file, stage } => rotation::text(accepted, file, stage),
+            Self::MixedVersions { hosts, cluster_protocol, own_protocol } => Text::new(
+                format!(
+                    "an older release (protocol {cluster_protocol}) is running on {}, so the features of protocol \
+                     {own_protocol} are not used there",
+                    hosts.join(", ")
+                ),
+                "upgrade the package there and run `onemac restart`; existing connections are kept",
+            ),
+            Self::LeavingLosesQuorum { host, remaining, configured, absent, one_suffices } => Text::new(
+                format!(
+                    "stopping {host} would cause an outage: with `partition: majority`, the remaining {} of \
+                     {configured} hosts ({}) would have no quorum",
+                    remaining.len(),
+                    remaining.join(", ")
+                ),
+                format!(
+                    "{}, or remove {host} from the configuration and run `onemac reload` on every host",
+                    match (absent.is_empty(), one_suffices) {
+                        (true, _) => "add a host".into(),
+                        (false, true) => format!("start one of these hosts first: {}", absent.join(", ")),
+                        (false, false) => format!("start more of these hosts first: {}", absent.join(", ")),
+                    }
+                ),
+            ),
             Self::LeaseExpired => Text::new(
                 "the lease has expired, so this host is not accepting VIP traffic",
                 "its heartbeats are not being sent or not being acknowledged; check the gossip network and the agent's log",

@@ -7,7 +7,7 @@ use onemac_core::report::HostState;
 use onemac_core::view::Cluster;
 use onemac_decisions::definitions::Definitions;
 
-use crate::conditions::codes;
+use crate::conditions::Condition;
 use crate::messages::Problem;
 
 /// Warns if no host would serve after this one has left, with advice. None if another host would serve, or none does now.
@@ -28,29 +28,20 @@ fn cost(partition: Partition, cluster: &Cluster, me: &str, stay: &BTreeSet<Strin
     if stay.is_empty() || partition.suffices(cluster, |h| stay.contains(h)) {
         return None;
     }
-    let names = |hosts: &[&str]| hosts.join(", ");
-    let alive: Vec<&str> = stay.iter().map(String::as_str).collect();
-    let what = format!(
-        "stopping {me} would cause an outage: with `partition: majority`, the remaining {} of {} hosts ({}) would have no quorum",
-        alive.len(),
-        cluster.hosts.len(),
-        names(&alive)
-    );
-    let gone: Vec<&str> =
-        cluster.hosts.keys().map(String::as_str).filter(|h| *h != me && !stay.contains(*h)).collect();
-    let enough = |h: &&str| partition.suffices(cluster, |other| stay.contains(other) || other.as_str() == *h);
-    let each: Vec<&str> = gone.iter().copied().filter(enough).collect();
-    let first = if !each.is_empty() {
-        format!("start one of these hosts first: {}", names(&each))
-    } else if !gone.is_empty() {
-        format!("start more of these hosts first: {}", names(&gone))
-    } else {
-        // A cluster of two hosts, of which one leaves.
-        "add a host".into()
+    let absent: Vec<String> =
+        cluster.hosts.keys().filter(|h| *h != me && !stay.contains(*h)).cloned().collect();
+    let restores_quorum =
+        |h: &&String| partition.suffices(cluster, |other| stay.contains(other) || other == *h);
+    let sufficient: Vec<String> = absent.iter().filter(restores_quorum).cloned().collect();
+    let one_suffices = !sufficient.is_empty();
+    let condition = Condition::LeavingLosesQuorum {
+        host: me.into(),
+        remaining: stay.iter().cloned().collect(),
+        configured: cluster.hosts.len(),
+        absent: if one_suffices { sufficient } else { absent },
+        one_suffices,
     };
-    let advice =
-        format!("{first}, or remove {me} from the configuration and run `onemac reload` on every host");
-    Some(Problem::new(what, advice).code(&codes::cluster::LEAVING_LOSES_QUORUM))
+    Some(condition.into())
 }
 
 #[cfg(test)]

@@ -4,6 +4,8 @@ use nix::libc;
 use nix::sys::mman::{MlockAllFlags, mlockall};
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit};
 
+use crate::conditions::LocalFault;
+use crate::conditions::codes::host::MEMORY_NOT_LOCKED;
 use crate::warnings::Warnings;
 
 /// Locks all memory, present and future.
@@ -13,14 +15,8 @@ use crate::warnings::Warnings;
 pub fn lock(warnings: &Warnings) {
     let on_fault = MlockAllFlags::MCL_FUTURE | MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
     let lock = |flags| mlockall(flags).map_err(|error| format!("mlockall: {error}"));
-    if let Err(why) = may_lock().and_then(|()| lock(MlockAllFlags::MCL_CURRENT)).and_then(|()| lock(on_fault))
-    {
-        let what = format!(
-            "the agent's memory is not locked ({why}), so under memory pressure it may stall and lose its lease"
-        );
-        let advice = "run the agent as root, or set LimitMEMLOCK=infinity in its systemd unit (`ulimit -l unlimited` in a shell)";
-        warnings.raise("memory", what, advice);
-    }
+    let locked = may_lock().and_then(|()| lock(MlockAllFlags::MCL_CURRENT)).and_then(|()| lock(on_fault));
+    warnings.set_fault(&MEMORY_NOT_LOCKED, locked.err().map(|error| LocalFault::MemoryNotLocked { error }));
 }
 
 /// Fails where a process like this one may not lock all its memory.

@@ -3,8 +3,8 @@
 use onemac_core::node::{HostStatus, Node, Status};
 use onemac_core::report::SPEAKS;
 
-use crate::conditions::codes;
-use crate::messages::{Protocol, Warning};
+use crate::conditions::Condition;
+use crate::messages::{Problem, Protocol, Warning};
 
 /// Returns the protocols of this host and of the other living ones.
 pub fn protocol(me: &str, node: &Node, status: &Status) -> Protocol {
@@ -17,15 +17,7 @@ pub fn protocol(me: &str, node: &Node, status: &Status) -> Protocol {
 
 /// Returns a note for operators while an upgrade is under way.
 pub fn note(protocol: &Protocol) -> Option<Warning> {
-    let hosts = protocol.waits_for.join(", ");
-    (!hosts.is_empty()).then(|| {
-        Warning::new(
-            format!(
-                "an older release (protocol {}) is running on {hosts}, so the features of protocol {} are not used there",
-                protocol.cluster, protocol.speaks
-            ),
-            "upgrade the package there and run `onemac restart`; existing connections are kept",
-        )
-        .code(&codes::config::MIXED_VERSIONS)
-    })
+    let Protocol { speaks: own_protocol, cluster: cluster_protocol, waits_for: hosts } = protocol.clone();
+    (!hosts.is_empty())
+        .then(|| Problem::from(Condition::MixedVersions { hosts, cluster_protocol, own_protocol }).into())
 }

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use onemac_core::node::{HostStatus, Status};
 
 use super::context::Context;
+use crate::conditions::{Condition, RotationStage};
 use crate::failure::Result;
 use crate::gossip::auth::PeerSecrets;
 use crate::messages::Problem;
@@ -61,13 +62,9 @@ pub fn accepted(secrets: &Secrets) -> String {
 pub fn problem(context: &Context, status: &Status, speaks: &HashMap<String, PeerSecrets>) -> Option<Problem> {
     let me = &context.host.name;
     let dead = status.hosts.iter().filter(|h| h.name != *me && !h.alive);
-    let (what, advice) = stage(
-        &context.secrets.ids(),
-        &living(status, me, speaks),
-        &dead.map(|h| h.name.as_str()).collect::<Vec<_>>(),
-        &context.secret_path().display().to_string(),
-    )?;
-    Some(Problem::new(what, advice).kind("secret"))
+    let (accepted, file) = (context.secrets.ids(), context.secret_path().display().to_string());
+    let stage = stage(&accepted, &living(status, me, speaks), dead.map(|h| h.name.clone()).collect())?;
+    Some(Condition::SecretRotation { accepted, file, stage }.into())
 }
 
 fn living<'a>(status: &'a Status, me: &str, speaks: &HashMap<String, PeerSecrets>) -> Vec<Peer<'a>> {
@@ -87,58 +84,29 @@ fn cut_off<'a>(before: &[SecretId], ours: &[SecretId], living: &[Peer<'a>]) -> V
     living.iter().filter(|peer| !common(peer)).map(|peer| peer.name).collect()
 }
 
-/// Describes the stage of a change of the secret, and the next step.
-fn stage(ours: &[SecretId], living: &[Peer<'_>], dead: &[&str], file: &str) -> Option<(String, String)> {
-    let names = |of: &dyn Fn(&Peer<'_>) -> bool| {
-        living.iter().filter(|peer| of(peer)).map(|peer| peer.name).collect::<Vec<_>>().join(", ")
+/// Returns the stage of a secret rotation, if one is in progress.
+fn stage(ours: &[SecretId], living: &[Peer<'_>], down: Vec<String>) -> Option<RotationStage> {
+    let peers = |matches: &dyn Fn(&Peer<'_>) -> bool| {
+        let hosts: Vec<String> =
+            living.iter().filter(|peer| matches(peer)).map(|peer| peer.name.into()).collect();
+        Some(hosts).filter(|hosts| !hosts.is_empty())
     };
-    let copy =
-        |to: &str| format!("copy {file} from this host to {to} (mode 0600), then run `onemac reload` there");
-    let [first, second] = ours[..] else {
-        let more = names(&|peer| peer.speaks.accepts.iter().any(|id| !ours.contains(id)));
-        if more.is_empty() {
-            return None;
+    let is_unknown = |id: &SecretId| !ours.contains(id);
+    Some(match ours[..] {
+        [new, _] if let Some(hosts) = peers(&|peer| !peer.accepts(new)) => {
+            RotationStage::NotLoadedOnPeers { hosts }
         }
-        let wants_another = names(&|peer| peer.speaks.accepts.first().is_some_and(|id| !ours.contains(id)));
-        let what = format!(
-            "secret rotation in progress: this host accepts only {}, but two secrets are accepted on {more}",
-            list(ours)
-        );
-        return Some(match wants_another.is_empty() {
-            true => (what, copy(&more)),
-            false => (
-                what,
-                format!(
-                    "copy the secret file from {wants_another} to {file} on this host (mode 0600), then run `onemac reload` here"
-                ),
-            ),
-        });
-    };
-    let what = format!("secret rotation in progress: this host accepts {first} (new) and {second} (old)");
-    let without = names(&|peer| !peer.accepts(first));
-    if !without.is_empty() {
-        return Some((format!("{what}; {first} has not been loaded on {without} yet"), copy(&without)));
-    }
-    let old = names(&|peer| peer.speaks.last != Some(first));
-    if !old.is_empty() {
-        return Some((
-            format!("{what}; {second} is still used by {old}"),
-            format!("this usually clears within a second; if it persists, {}", copy(&old)),
-        ));
-    }
-    let absent = match dead.is_empty() {
-        true => String::new(),
-        false => {
-            format!("; also copy it to {} (currently down) before the agent starts there", dead.join(", "))
+        [new, _] if let Some(hosts) = peers(&|peer| peer.speaks.last != Some(new)) => {
+            RotationStage::OldInUse { hosts }
         }
-    };
-    Some((
-        format!("{what}; all running hosts use {first}"),
-        format!(
-            "run `onemac keygen --drop {file}`, copy the file to every host (mode 0600), then run `onemac reload` on \
-             every host{absent}"
-        ),
-    ))
+        [_, _] => RotationStage::ReadyToDrop { down },
+        _ if let Some(hosts) = peers(&|peer| peer.speaks.accepts.first().is_some_and(is_unknown)) => {
+            RotationStage::NotLoadedHere { hosts }
+        }
+        _ => RotationStage::NotDroppedOnPeers {
+            hosts: peers(&|peer| peer.speaks.accepts.iter().any(is_unknown))?,
+        },
+    })
 }
 
 fn list(ids: &[SecretId]) -> String {
@@ -179,7 +147,9 @@ mod tests {
     fn each_stage_says_what_to_do_next() {
         let told = |ours: &[u8], living: &[Peer<'_>], dead: &[&str]| {
             let ours: Vec<_> = ours.iter().map(|&n| id(n)).collect();
-            stage(&ours, living, dead, "key").map(|(what, advice)| format!("{what} -> {advice}"))
+            let stage = stage(&ours, living, dead.iter().map(ToString::to_string).collect())?;
+            let text = Condition::SecretRotation { accepted: ours, file: "key".into(), stage }.text();
+            Some(format!("{} -> {}", text.what, text.advice))
         };
         assert_eq!(told(&[1], &[peer("a", 1, &[1]), peer("b", 1, &[])], &["c"]), None);
         let says = |told: Option<String>, words: &[&str]| {

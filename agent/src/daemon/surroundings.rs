@@ -9,6 +9,8 @@ use onemac_core::time::Time;
 
 use super::context::Context;
 use super::restart::ensure_has;
+use crate::conditions::LocalFault;
+use crate::conditions::codes::network::GOSSIP_ADDRESS_MISSING;
 use crate::doctor::{self, Site};
 use crate::kernel::{Kernel, device_modes};
 use crate::messages::Warning;
@@ -20,7 +22,6 @@ const FIRST: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// Keys of the warnings about the surroundings.
-const GOSSIP: &str = "gossip address";
 const TAKEN: &str = "shared address taken";
 const FIREWALL: &str = "firewall";
 const DEVICE_MODES: &str = "device modes";
@@ -40,13 +41,9 @@ impl Surroundings {
 
     /// Starts a check if one is due; checks the gossip address each time. Never waits.
     pub fn look(&mut self, now: Time, context: &Context, kernel: &Arc<Kernel>) {
-        let advice = "restore the address and make it permanent (a static address or a DHCP reservation); do not restart \
-             the agent until then, because it cannot start without it";
-        context.warnings.set(
-            GOSSIP,
-            ensure_has(context.host.gossip.ip()).err().map(|why| why.to_string()),
-            advice,
-        );
+        let address = context.host.gossip.ip();
+        let missing = ensure_has(address).is_err().then_some(LocalFault::GossipAddressMissing { address });
+        context.warnings.set_fault(&GOSSIP_ADDRESS_MISSING, missing);
         if kernel.netfilter.others_have_changed() {
             self.due = self.due.min(self.last + PAUSE);
         }

@@ -18,6 +18,8 @@ use super::neighbours;
 use super::synchronisation::Synchronisation;
 use super::timeouts::Kept;
 use super::virtual_services::VirtualService;
+use crate::conditions::LocalFault;
+use crate::conditions::codes::service as codes;
 use crate::failure::{Failure, Result};
 use crate::kernel::sysctl;
 use crate::messages::Traffic;
@@ -71,13 +73,8 @@ impl Table {
                 changes.iter().for_each(|change| tracing::info!("IPVS: {change}"));
             }),
         };
-        let what = followed.err().map(|error| {
-            format!(
-                "cannot update the IPVS table, so connections may not reach the right real \
-                 servers: {error}"
-            )
-        });
-        self.warnings.set("ipvs", what, "inspect the table with `ipvsadm -Ln`; the agent keeps retrying");
+        let fault = followed.err().map(|error| LocalFault::IpvsUpdateFailed { error: error.to_string() });
+        self.warnings.set_fault(&codes::IPVS_UPDATE_FAILED, fault);
         if let State::On(engine) = &mut *state {
             self.synchronise(engine, wanted);
             self.time_out(engine, wanted);
@@ -89,12 +86,8 @@ impl Table {
         let Engine { ipvs, made, shared } = engine;
         let done = made.timeouts.follow(ipvs, wanted.general.timeouts.as_ref(), *shared);
         done.iter().flatten().for_each(|what| tracing::info!("IPVS: {what}"));
-        let what = done.err().map(|e| format!("cannot apply `ipvs_timeouts`: {e}"));
-        self.warnings.set(
-            "ipvs-timeouts",
-            what,
-            "remove those virtual services, or remove `ipvs_timeouts` from the configuration",
-        );
+        let fault = done.err().map(|error| LocalFault::IpvsTimeoutsNotSet { error: error.to_string() });
+        self.warnings.set_fault(&codes::IPVS_TIMEOUTS_NOT_SET, fault);
     }
 
     /// Synchronises connections with other directors. Services do not depend on it, so errors are reported, and it is
@@ -109,30 +102,16 @@ impl Table {
                  misdirect clients"
             );
         }
-        let untold = |e| {
-            format!(
-                "connections are not being synchronised to the other directors, and will break if this host fails: {e}"
-            )
-        };
-        self.warnings.set(
-            "ipvs-sync",
-            done.err().map(untold),
-            "check the `sync` section of the configuration; the agent keeps retrying",
-        );
+        let fault = done.err().map(|error| LocalFault::IpvsSyncFailed { error: error.to_string() });
+        self.warnings.set_fault(&codes::IPVS_SYNC_FAILED, fault);
     }
 
     /// Connections that find no room in the maps of nftables go by the hash.
     pub fn warn_of_full_maps(&self, full_percent: u64) {
-        const KEY: &str = "connections";
+        let set = |fault| self.warnings.set_fault(&codes::CONNECTION_TABLE_FULL, fault);
         match full_percent {
-            FULL_PERCENT.. => self.warnings.raise(
-                KEY,
-                "this director's connection table is nearly full; connections that do not fit can break when real servers \
-                 or weights change",
-                "add a director, or add memory to this host (the table is sized from the memory size at the first start \
-                 after a boot)",
-            ),
-            0..CALM_PERCENT => self.warnings.clear(KEY),
+            FULL_PERCENT.. => set(Some(LocalFault::ConnectionTableFull)),
+            0..CALM_PERCENT => set(None),
             _ => {}
         }
     }

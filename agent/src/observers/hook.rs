@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use onemac_checks::Hook;
 
+use crate::conditions::LocalFault;
+use crate::conditions::codes::host::EVENT_HOOK_FAILED;
 use crate::control::client;
 use crate::events::Event;
-use crate::warnings::{ON_EVENT, Warnings};
+use crate::warnings::Warnings;
 
 /// Time limit of a command, after which it is killed.
 const LIMIT: Duration = Duration::from_secs(10);
@@ -78,23 +80,14 @@ impl Deliveries {
 
     /// Warns for as long as the command fails.
     pub fn tell(&self, warnings: &Warnings) {
-        let Some(why) = &self.failure else {
-            return warnings.clear(ON_EVENT);
-        };
-        warnings.raise(
-            ON_EVENT,
-            format!(
-                "the `on_event` command is failing: {why}; {} events have not been delivered",
-                self.undelivered
-            ),
-            "test the command by hand, with a line from `onemac events --json` on its standard input",
-        );
+        let fault = |error| LocalFault::EventHookFailed { error, undelivered: self.undelivered };
+        warnings.set_fault(&EVENT_HOOK_FAILED, self.failure.clone().map(fault));
     }
 
     /// There is no command any more.
     pub fn forget(&mut self, warnings: &Warnings) {
         if self.failure.take().is_some() {
-            warnings.clear(ON_EVENT);
+            warnings.set_fault(&EVENT_HOOK_FAILED, None);
         }
     }
 }

@@ -18,14 +18,13 @@ use tokio::sync::{mpsc, oneshot};
 pub use self::hook::Deliveries;
 use self::hook::Delivery;
 use self::source::Source;
+use crate::conditions::LocalFault;
+use crate::conditions::codes::host::METRICS_UNAVAILABLE;
 use crate::runtime::runtime;
 use crate::warnings::Warnings;
 
 /// Maximum number of messages that the loop has not read yet. It reads them every second.
 const QUEUE: usize = 1024;
-
-/// Key of the warning that metrics cannot be read.
-const WARNING: &str = "metrics";
 
 /// The thread that serves the observers, and its results.
 #[derive(Default)]
@@ -89,18 +88,16 @@ impl Observers {
     /// Reads the thread's messages. To be called about once a second.
     pub fn check(&mut self, warnings: &Warnings) {
         let Some(running) = &mut self.running else {
-            warnings.clear(WARNING);
+            warnings.set_fault(&METRICS_UNAVAILABLE, None);
             return self.deliveries.forget(warnings);
         };
         while let Ok(told) = running.told.try_recv() {
             match told {
                 Told::Event(delivery) => self.deliveries.count(delivery),
-                Told::Listening(listens) => warnings.set(
-                    WARNING,
-                    listens.err().map(|why| format!("metrics and the status page are unavailable: {why}")),
-                    "check `metrics.listen` in the configuration, and use `ss -ltnp` to see whether the port is taken; \
-                     the agent retries every five seconds",
-                ),
+                Told::Listening(listens) => {
+                    let fault = listens.err().map(|error| LocalFault::MetricsUnavailable { error });
+                    warnings.set_fault(&METRICS_UNAVAILABLE, fault);
+                }
             }
         }
         self.deliveries.tell(warnings);

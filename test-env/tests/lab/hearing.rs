@@ -226,9 +226,9 @@ fn only_what_the_kernel_has_taken_is_told_as_renewed() -> Result<()> {
 
     // With the thread stopped neither works: the core gets no renewal, and the loop does not wait.
     let stopped = Stopped::thread(host.agent_pid().context("no agent")?, "lease")?;
-    agent.wait_for(&lab, "h2 says", 2)?;
+    agent.wait_for(&lab, "report from h2", 2)?;
     let before = agent.told(RENEWED)?.len();
-    agent.wait_for(&lab, "h2 says", 50)?;
+    agent.wait_for(&lab, "report from h2", 50)?;
     ensure!(agent.told(RENEWED)?.len() == before, "nothing renews, and renewals were told");
     drop(stopped);
     host.netns().run("nft", &["delete table netdev strict"])?;

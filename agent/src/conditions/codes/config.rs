@@ -4,6 +4,7 @@ codes! {
     CONFIG_MISMATCH "config-mismatch" ["definition"]
         "Hosts have different configurations"
         "Hosts with different configurations could divide the clients differently, so only one group of them serves. \
+         A configuration that was activated more recently with `onemac apply` or `onemac reload` takes precedence. \
          The warning lists the keys that differ."
         "Run `onemac apply` on a host that has the correct config file. If that is refused, copy the file to the \
          other hosts and run `systemctl restart onemac` on them.";
@@ -35,7 +36,8 @@ codes! {
 
     SECRET_MISMATCH "secret-mismatch" ["wrong secret"]
         "Hosts have different secrets"
-        "Messages from a configured host fail authentication, so the two hosts cannot form a cluster."
+        "Messages from a configured host fail authentication, so the two hosts cannot form a cluster. A host waits \
+         while a host with the other secret is serving."
         "Copy the correct secret file to the host that has the wrong one, and run `systemctl restart onemac` on it. \
          To change the secret of a running cluster, use `onemac keygen --add`.";
 

@@ -30,6 +30,13 @@ codes! {
          succeeds, and retries every second."
         "The warning includes the kernel's error. Run `onemac doctor` to check for missing kernel features.";
 
+    TC_FILTERS_UNAVAILABLE "tc-filters-unavailable" ["fence"]
+        "The protective tc filters cannot be installed"
+        "Two tc filters keep this host from interfering with the cluster while its nftables rules are missing. \
+         Without them, `nft flush ruleset` on this host can reset connections that belong to other hosts."
+        "Load the `sch_ingress` and `cls_bpf` kernel modules, or use a kernel with `CONFIG_NET_SCH_INGRESS` and \
+         `CONFIG_NET_CLS_BPF`.";
+
     RULES_OVERWRITTEN "rules-overwritten" ["fight"]
         "Another program keeps changing onemac's setup"
         "Another program repeatedly changes or removes onemac's rules, interfaces or addresses. This host releases \

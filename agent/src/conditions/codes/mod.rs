@@ -52,6 +52,11 @@ impl Code {
         Code::all().find(|code| code.id == id)
     }
 
+    /// Returns the warning key and `kind` that a condition with this code is reported under; empty if there is none.
+    pub fn kind(&self) -> &'static str {
+        self.kinds.first().copied().unwrap_or_default()
+    }
+
     /// Returns the first code that lists a warning key or `kind`, or `other` if none does.
     pub fn of_kind(kind: &str) -> &'static Code {
         Code::all().find(|code| code.kinds.contains(&kind)).unwrap_or(&host::OTHER)

@@ -105,6 +105,13 @@ codes! {
         "A firewall rule on this host drops gossip, all clients of a service, or the replies to them."
         "Add the rule that the warning suggests. `onemac doctor` lists everything that is blocked.";
 
+    ROUTING_DISABLED "routing-disabled" ["router off"]
+        "Clients use a VIP as a gateway, but `router` is off"
+        "Packets for other networks are arriving at the cluster MAC. They are dropped, because the cluster is not \
+         configured as a router."
+        "If the VIP is meant to be a gateway, set `router: true` and enable IP forwarding on every host. Otherwise \
+         correct the routes of the clients that send these packets.";
+
     REVERSE_PATH_FILTER "reverse-path-filter" ["rp_filter"]
         "Strict reverse path filtering drops clients"
         "`rp_filter` is 1 on the VIP interface and the default route uses another interface, so the kernel drops \
