@@ -1,1 +1,50 @@
-//! Migration from keepalived: imported configs behave as the originals did.
+//! Migration from keepalived: imported configs behave as the originals do, and the guide's cutover and rollback work.
+
+mod compare;
+mod cutover;
+mod probe;
+mod setups;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Result;
+use onemac_test_env::{Host, Process};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Writes a host's keepalived.conf. In the template, `[[A|B]]` stands for A on the first host and B on the second.
+fn write_config(host: &Host, index: usize, template: &str) -> Result<()> {
+    let mut parts = template.split("[[");
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for (choices, rest) in parts.filter_map(|part| part.split_once("]]")) {
+        text.extend(choices.split('|').nth(index).into_iter().chain([rest]));
+    }
+    Ok(fs::write(config_path(host), text)?)
+}
+
+fn config_path(host: &Host) -> PathBuf {
+    host.dir().join("keepalived.conf")
+}
+
+fn read_template(name: &str) -> Result<String> {
+    let setups = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lab/migration/setups");
+    Ok(fs::read_to_string(setups.join(format!("{name}.conf")))?)
+}
+
+/// Starts only keepalived's VRRP process, because the lab does not require a kernel with IPVS.
+fn start_keepalived(host: &Host) -> Result<Process> {
+    let mut command = host.netns().command("keepalived");
+    command.args(["--vrrp", "--dont-fork", "--log-console", "--no-syslog", "--config-id", &host.name()]);
+    command.arg("--use-file").arg(config_path(host));
+    for (option, name) in [("--pid", "keepalived.pid"), ("--vrrp_pid", "vrrp.pid")] {
+        // After a power cut, the old file could name a process that has not been reaped yet.
+        let path = host.dir().join(name);
+        if path.exists() {
+            fs::remove_file(&path)?;
+        }
+        command.arg(option).arg(path);
+    }
+    Process::start(command, "keepalived", &host.dir().join("keepalived.log"), false)
+}

@@ -1,0 +1,197 @@
+//! Runs each setup under keepalived and, after import, under onemac, and checks who serves at every stage.
+//!
+//! `SETUPS=all` runs all setups, and `SETUPS=NAME,NAME` the named ones.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::process::Command;
+use std::time::Duration;
+use std::{env, fs, thread};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use onemac_test_env::{Host, Lab, Plan, Process, Server, binary};
+use parking_lot::Mutex;
+
+use super::probe::{PORT, Probe};
+use super::setups::{self, Clients, Fault, Setup};
+use super::{PATIENCE, config_path, read_template, start_keepalived, write_config};
+
+/// Setups that run at the same time. They spend most of it waiting.
+const PARALLEL: usize = 5;
+/// The port that the setups' scripts probe.
+const HEALTH_PORT: u16 = 9001;
+
+#[test]
+#[ignore = "needs root"]
+fn imported_setups_behave_like_keepalived() -> Result<()> {
+    let names = env::var("SETUPS").unwrap_or_else(|_| setups::REGULAR.to_owned());
+    let find = |name| {
+        setups::all().into_iter().find(|it| it.name == name).with_context(|| format!("no setup `{name}`"))
+    };
+    let chosen =
+        if names == "all" { setups::all() } else { names.split(',').map(find).collect::<Result<_>>()? };
+    let (queue, failures) = (Mutex::new(chosen.iter()), Mutex::new(Vec::new()));
+    let next = || queue.lock().next();
+    thread::scope(|scope| {
+        for _ in 0..PARALLEL {
+            scope.spawn(|| {
+                while let Some(setup) = next() {
+                    match compare(setup) {
+                        Ok(()) => eprintln!(
+                            "{}: keepalived `{}`, onemac `{}`",
+                            setup.name, setup.keepalived, setup.onemac
+                        ),
+                        Err(error) => failures.lock().push(format!("{}: {error:#}", setup.name)),
+                    }
+                }
+            });
+        }
+    });
+    let failures = failures.into_inner();
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    let same = chosen.iter().filter(|setup| setup.note.is_none()).count();
+    eprintln!("{same} of {} setups import with exit code 0 and behave the same", chosen.len());
+    Ok(())
+}
+
+fn compare(setup: &Setup) -> Result<()> {
+    thread::scope(|scope| {
+        let reference = scope.spawn(|| run(setup, Program::Keepalived).context("under keepalived"));
+        let imported = run(setup, Program::Onemac).context("under onemac");
+        reference.join().map_err(|_| anyhow!("the keepalived run panicked"))?.and(imported)
+    })
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Program {
+    Keepalived,
+    Onemac,
+}
+
+fn run(setup: &Setup, program: Program) -> Result<()> {
+    let lab = Lab::build(&Plan { gossip_network: true, ..Plan::hosts(setup.hosts) })?;
+    let template = read_template(setup.name)?;
+    lab.hosts().iter().enumerate().try_for_each(|(index, host)| write_config(host, index, &template))?;
+    if program == Program::Onemac {
+        import(&lab, setup, template.contains("\n@") || template.contains(" @"))?;
+    }
+    let probe = Probe::new(&lab, setup.clients)?;
+    let mut stages = if program == Program::Onemac { setup.onemac } else { setup.keepalived }.split(' ');
+    // Waits for the next stage, and returns the index of the host that serves the first VIP.
+    let mut expect = |stage: &str| {
+        let expected = stages.next().context("too few stages")?;
+        probe.wait_for(expected, stage)?;
+        anyhow::Ok(lab.hosts().iter().position(|host| expected.starts_with(&host.name())).unwrap_or(0))
+    };
+
+    // h1 boots first, because without preemption a simultaneous start is a race.
+    let mut nodes = Vec::new();
+    for host in lab.hosts() {
+        nodes.push(Node::start(host, setup, program)?);
+        lab.wait_until("a host serves", PATIENCE, || {
+            Ok(!probe.who_serves(Duration::from_millis(300)).contains('-'))
+        })?;
+    }
+    let settle = || if program == Program::Onemac { lab.wait_settled().map(drop) } else { Ok(()) };
+    settle()?;
+    let mut active = expect("at the start")?;
+    if let Some(fault) = setup.fault {
+        let first = active;
+        for (stage, on_first, healthy) in [
+            ("after the check failed on the active host", true, false),
+            ("after the check failed on all hosts", false, false),
+            ("after the other hosts recovered", false, true),
+            ("after all hosts recovered", true, true),
+        ] {
+            for (_, node) in nodes.iter_mut().enumerate().filter(|(index, _)| (*index == first) == on_first) {
+                node.set_health(fault, healthy)?;
+            }
+            active = expect(stage)?;
+        }
+    }
+    let host = nodes[active].host;
+    nodes.swap_remove(active).power_off()?;
+    expect("after the power cut")?;
+    nodes.push(Node::power_on(host, setup, program)?);
+    settle()?;
+    expect("after the host booted again").map(drop)
+}
+
+/// Imports the nodes' files, checks the exit code, and installs the config unchanged except for a longer lease.
+fn import(lab: &Lab, setup: &Setup, is_shared_file: bool) -> Result<()> {
+    let files = lab.hosts().iter().map(config_path).take(if is_shared_file { 1 } else { usize::MAX });
+    let output =
+        Command::new(binary()?).args(["import", "keepalived"]).args(setup.options).args(files).output()?;
+    let (yaml, notes) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
+    let is_named = |note| notes.lines().any(|line| line.starts_with("differs: ") && line.contains(note));
+    let code = output.status.code();
+    ensure!(
+        code == Some(setup.note.is_some().into()) && setup.note.is_none_or(is_named),
+        "import: {code:?}\n{notes}"
+    );
+    let yaml = match yaml.contains("timing: {") {
+        true => yaml.replace("timing: {", "timing: { lease: 3s,"),
+        false => yaml + "timing: { lease: 3s }\n",
+    };
+    lab.hosts().iter().try_for_each(|host| Ok(fs::write(host.definition_path(), &yaml)?))
+}
+
+/// A running host.
+struct Node<'a> {
+    host: &'a Host,
+    keepalived: Option<Process>,
+    health: Option<Server>,
+    _server: Server,
+}
+
+impl<'a> Node<'a> {
+    fn start(host: &'a Host, setup: &Setup, program: Program) -> Result<Self> {
+        let mut node = Self::prepare(host, setup)?;
+        match program {
+            Program::Keepalived => node.keepalived = Some(start_keepalived(host)?),
+            Program::Onemac => host.start_agent()?,
+        }
+        Ok(node)
+    }
+
+    fn prepare(host: &'a Host, setup: &Setup) -> Result<Self> {
+        if setup.clients == Clients::Lan {
+            host.netns().sysctl(&[("net.ipv4.ip_forward", "1")])?;
+            let nat = "table ip nat { chain out { type nat hook postrouting priority srcnat; oifname eth1 masquerade; }; }";
+            host.netns().run("nft", &[nat])?;
+        }
+        let any = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+        let _server = Server::start(host.netns(), &host.name(), &any, PORT)?;
+        let mut node = Node { host, keepalived: None, health: None, _server };
+        node.set_health(Fault::Service, true)?;
+        Ok(node)
+    }
+
+    fn set_health(&mut self, fault: Fault, healthy: bool) -> Result<()> {
+        match fault {
+            Fault::Uplink => self.host.set_gossip_cable(healthy)?,
+            Fault::Service => {
+                let start =
+                    || Server::start(self.host.netns(), "ok", &[Ipv4Addr::LOCALHOST.into()], HEALTH_PORT);
+                self.health = healthy.then(start).transpose()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The links go down before keepalived ends, so that it cannot tell its peers.
+    fn power_off(self) -> Result<()> {
+        self.host.power_off()
+    }
+
+    fn power_on(host: &'a Host, setup: &Setup, program: Program) -> Result<Self> {
+        if program == Program::Onemac {
+            host.power_on()?;
+            return Self::prepare(host, setup);
+        }
+        // A new interface has none of the addresses that keepalived left behind.
+        host.pull_card()?;
+        host.put_card(None)?;
+        host.set_gossip_cable(true)?;
+        Self::start(host, setup, program)
+    }
+}

@@ -1,0 +1,117 @@
+//! The keepalived setups in `setups/`, and which host must serve at each stage.
+//!
+//! The stages are: the start; the check fails on the active host; it fails on all hosts; the other hosts recover; the first one
+//! recovers; the active host loses power; it boots again. Setups without a check skip the four stages in the middle. At each
+//! stage, `h1+h2` means that h1 serves the first VIP and h2 the second, and `-` that clients get no reply.
+
+use self::Clients::{Lan, Routed, SecondSubnet};
+use self::Fault::{Service, Uplink};
+
+#[derive(Clone, Copy)]
+pub struct Setup {
+    pub name: &'static str,
+    pub hosts: u8,
+    pub clients: Clients,
+    pub fault: Option<Fault>,
+    /// Options of `onemac import keepalived`.
+    pub options: &'static [&'static str],
+    pub keepalived: &'static str,
+    pub onemac: &'static str,
+    /// What the import must say when it exits with 1. Without this, it must exit with 0.
+    pub note: Option<&'static str>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum Clients {
+    /// Behind the router; they connect to these VIPs.
+    Routed(&'static [&'static str]),
+    /// On the hosts' network, in a subnet in which the hosts have only the VIP.
+    SecondSubnet,
+    /// On the hosts' network, with the VIP as their gateway and one long-lived UDP session through it.
+    Lan,
+}
+
+/// What makes a host's check fail.
+#[derive(Clone, Copy)]
+pub enum Fault {
+    /// The service that the script probes stops. The host can still reply to clients, which shows who has the VIP.
+    Service,
+    /// eth1 loses its link.
+    Uplink,
+}
+
+/// The setups of the regular test suite. They cover the mistakes that an importer makes most easily.
+pub const REGULAR: &str = "gateway,own-real-server,shared-file,second-subnet,weight-too-small";
+
+const TWO_VIPS: Clients = Routed(&["192.0.2.53", "192.0.2.54"]);
+const FAILS_BACK: &str = "h1 h2 h1";
+const STAYS: &str = "h1 h2 h2";
+const FAULT_STATE: &str = "h1 h2 - h2 h1 h2 h1";
+const WEIGHTED: &str = "h1 h2 h1 h2 h1 h2 h1";
+const NEVER_MOVES: &str = "h1 h1 h1 h1 h1 h2 h1";
+
+pub fn all() -> Vec<Setup> {
+    vec![
+        same("master-backup", FAILS_BACK),
+        same("unicast", "h1+h1 h2+h2 h1+h1").clients(TWO_VIPS),
+        same("second-preferred", "h2 h1 h2"),
+        same("master-with-low-priority", "h2 h1 h2"),
+        same("nopreempt", STAYS),
+        same("equal-priorities", STAYS),
+        same("nopreempt-on-master", FAILS_BACK),
+        same("preempt-delay", FAILS_BACK),
+        same("script", FAULT_STATE).fault(Service),
+        same("negative-weight", WEIGHTED).fault(Service),
+        same("positive-weight", WEIGHTED).fault(Service),
+        same("reversed-script", FAULT_STATE).fault(Service),
+        same("database", "h1 h2 - h2 h2 h1 h1").fault(Service),
+        same("two-scripts", FAULT_STATE).fault(Service),
+        same("crossed", "h1+h2 h2+h2 -+- h2+h2 h1+h2 h2+h2 h1+h2").clients(TWO_VIPS).fault(Service),
+        same("sync-group", "h1+h1 h2+h2 -+- h2+h2 h1+h1 h2+h2 h1+h1").clients(TWO_VIPS).fault(Service),
+        same("dual-stack", "h1+h1 h2+h2 h1+h1").clients(Routed(&["192.0.2.53", "2001:db8:0:1::53"])),
+        Setup { hosts: 3, ..same("three-nodes", "h1 h3 - h3 h1 h3 h1").fault(Service) },
+        same("shared-file", "h2 h1 h2"),
+        same("shared-file-parameters", WEIGHTED).fault(Service),
+        same("second-subnet", FAILS_BACK).clients(SecondSubnet),
+        same("virtual-mac", FAILS_BACK),
+        Setup { options: &["--no-router"], ..same("track-interface", FAULT_STATE).fault(Uplink) },
+        Setup { options: &["--router"], ..same("gateway", FAULT_STATE).clients(Lan).fault(Uplink) },
+        Setup { options: &["--router"], ..same("gateway-script", WEIGHTED).clients(Lan).fault(Service) },
+        same("own-real-server", FAILS_BACK),
+        differs("weight-too-small", NEVER_MOVES, WEIGHTED, "only lowers the priority to 130").fault(Service),
+        differs("weight-with-nopreempt", "h1 h1 h1 h1 h1 h2 h2", "h1 h2 h2 h2 h2 h1 h1", "with `nopreempt`")
+            .fault(Service),
+        differs("weight-in-sync-group", NEVER_MOVES, WEIGHTED, "not allowed in a sync group").fault(Service),
+        differs("script-on-master-only", "h1 h2 h2 h2 h1 h2 h1", FAULT_STATE, "track different scripts")
+            .fault(Service),
+        differs("notify", FAILS_BACK, FAILS_BACK, "this script will not run"),
+    ]
+}
+
+fn same(name: &'static str, stages: &'static str) -> Setup {
+    let clients = Routed(&["192.0.2.53"]);
+    Setup {
+        name,
+        hosts: 2,
+        clients,
+        fault: None,
+        options: &[],
+        keepalived: stages,
+        onemac: stages,
+        note: None,
+    }
+}
+
+fn differs(name: &'static str, keepalived: &'static str, onemac: &'static str, note: &'static str) -> Setup {
+    Setup { onemac, note: Some(note), ..same(name, keepalived) }
+}
+
+impl Setup {
+    fn clients(self, clients: Clients) -> Self {
+        Setup { clients, ..self }
+    }
+
+    fn fault(self, fault: Fault) -> Self {
+        Setup { fault: Some(fault), ..self }
+    }
+}
