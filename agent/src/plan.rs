@@ -9,12 +9,12 @@ use onemac_decisions::for_core::table;
 use onemac_definition::{Definition, Host};
 use onemac_rules::model::{Chain, Ruleset};
 use onemac_rules::sysctl::{self, Sysctl};
-use onemac_rules::{Forwarding, HERE, Wanted, joined_group, ruleset, shared_device_mac};
+use onemac_rules::{Forwarding, Wanted, joined_group, ruleset, shared_device_mac};
 use serde::Serialize;
 
 use crate::director::virtual_services::{self, VirtualService};
 use crate::director::{engine, synchronisation, timeouts};
-use crate::kernel::{HERE_TABLE, PROGRAMS_TABLE, host_prefix};
+use crate::kernel::host_prefix;
 use crate::setup;
 
 /// Plan for one host, with some hosts alive.
@@ -203,8 +203,6 @@ impl Plan {
         for setting in &self.sysctls {
             text += &format!("#   {} = {}   ({})\n", setting.name, setting.value, setting.reason);
         }
-        text += "#\n# routing rules (before `lookup local`) for local programs that connect to a VIP:\n";
-        text += &format!("#   fwmark {HERE:#x} lookup {HERE_TABLE}\n#   iif lo lookup {PROGRAMS_TABLE}\n");
         if !self.forwarded_by.is_empty() {
             text += "#\n# forwarding to real servers:\n";
         }

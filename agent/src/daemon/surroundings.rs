@@ -1,6 +1,7 @@
 //! Faults of the machine that block clients silently: a shared address on another device of this host, and a firewall here that
 //! loses all clients of a service, or their answers. Checked once a minute, and when another program has changed its rules.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -77,7 +78,13 @@ impl Surroundings {
                 Some((first, others)) => {
                     let more = (!others.is_empty()).then(|| format!(" (and {} more)", others.len()));
                     let what = first.what.clone() + &more.unwrap_or_default();
-                    warnings.raise(FIREWALL, what, format!("{}; see `onemac doctor`", first.advice));
+                    let warning = Warning::new(what, format!("{}; see `onemac doctor`", first.advice));
+                    let blocked: BTreeSet<_> =
+                        drops.iter().filter_map(|it| it.blocked_service.clone()).collect();
+                    warnings.raise_warning(
+                        FIREWALL,
+                        Warning { blocked_services: Vec::from_iter(blocked), ..warning },
+                    );
                 }
             }
             looks.store(false, Ordering::Release);

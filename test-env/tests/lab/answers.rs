@@ -222,7 +222,7 @@ fn every_host_names_the_router_that_sends_to_one_host_alone() -> Result<()> {
         lab.router().ip(&format!("neigh replace {entry} nud permanent"))?;
         let clients = if vip.is_ipv4() { (50, 0) } else { (0, 50) };
         let watch = Prober::new(lab.clients(), clients.0, clients.1).watch(EVERY)?;
-        wait_all_warn(&lab, &["sends clients' packets to this host's own MAC address"])?;
+        wait_all_warn(&lab, &["sends VIP traffic to this host's own MAC address"])?;
         ensure!(watch.stop()?.lost() > 0, "the other host got its clients' packets too");
         lab.router().ip(&format!("neigh del {vip} dev eth0"))?;
         wait_no_warning(&lab, "own MAC address")?;
@@ -285,7 +285,7 @@ fn hosts_without_ipv6_serve_ipv4() -> Result<()> {
                 host.start_agent()?;
             }
         }
-        wait_all_warn(&lab, &["IPv6 is switched off on eth0"])?;
+        wait_all_warn(&lab, &["IPv6 is disabled on eth0"])?;
         lab.wait_settled()?;
         Prober::new(lab.clients(), 50, 0).udp()?.ensure_once("UDP over IPv4")?;
     }

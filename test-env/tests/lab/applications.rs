@@ -84,7 +84,7 @@ fn sessions_by_datagrams_survive_a_drain() -> Result<()> {
 #[ignore = "needs root"]
 fn who_binds_the_addresses_of_the_boot_is_told() -> Result<()> {
     let (works, _, said) = tried("coturn-wildcard")?;
-    ensure!(works == "0 of 30" && said.contains("not at the shared address"), "{said}");
+    ensure!(works == "0 of 30" && said.contains("not on VIP"), "{said}");
     let (works, _, said) = tried("coturn")?;
     ensure!(works == "30 of 30", "{said}");
     Ok(())

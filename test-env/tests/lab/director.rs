@@ -517,7 +517,7 @@ fn what_would_leave_clients_without_an_answer_is_told_before_the_start() -> Resu
     let notes = String::from_utf8_lossy(&checked.stderr);
     ensure!(notes.contains(&format!("clients of {} will get no reply", addr::VIP6)), "{notes}");
     let examined = lab.host(1).onemac(&["doctor", &file, "--host", "h1"])?;
-    let misses_ipvs = examined.code == 1 && examined.stdout.contains("the kernel has no IPVS");
+    let misses_ipvs = examined.code == 1 && examined.stdout.contains("the kernel does not support IPVS");
     ensure!(misses_ipvs != std::fs::exists("/proc/net/ip_vs")?, "{examined:?}");
     Ok(())
 }

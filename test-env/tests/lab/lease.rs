@@ -109,7 +109,7 @@ fn keeps_its_lease_beside_large_rulesets() -> Result<()> {
     }
     sleep(Duration::from_secs(1));
     let log = host.agent_log(1000);
-    onemac_test_env::ensure_on_time!(!log.contains("installs the rules anew"), "{log}");
+    onemac_test_env::ensure_on_time!(!log.contains("reinstalling the nftables rules"), "{log}");
     onemac_test_env::ensure_on_time!(!log.contains("the lease expired because"), "{log}");
     lab.wait_settled()?;
     ensure_served(&lab, "afterwards")

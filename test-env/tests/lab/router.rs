@@ -143,7 +143,7 @@ fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
 
     // Forwarding is off on the hosts.
     let doctor = lab.host(1).onemac(&["doctor", &lab.host(1).definition_path().display().to_string()])?;
-    ensure!(doctor.code == 1 && doctor.stdout.contains("does not forward"), "{doctor:?}");
+    ensure!(doctor.code == 1 && doctor.stdout.contains("IP forwarding is disabled"), "{doctor:?}");
     (1..=2).try_for_each(|number| make_router(&lab, number))?;
     lab.start_agents()?;
     lab.wait_settled()?;

@@ -102,10 +102,10 @@ fn ensure_quiet(status: &Value, events: &str) -> Result<()> {
     Ok(())
 }
 
-/// The host's own programs are answered, and the routing rules lead them out.
+/// Local programs reach the VIP through the agent's route, and not from the VIP itself.
 fn ensure_own_programs_ask(host: &Host, vip: IpAddr) -> Result<()> {
     let route = host.netns().ip(&format!("route get {vip}"))?;
-    ensure!(route.contains("table 7947"), "{route}");
+    ensure!(route.contains("mtu") && !route.contains(&format!("src {vip} ")), "{route}");
     fetch_tcp(host.netns(), [0; 4].into(), (vip, PORT).into(), 10, ANSWER).map(drop)
 }
 
@@ -266,11 +266,11 @@ fn agents_that_would_collide_are_refused() -> Result<()> {
     refused(
         "b",
         ("eth1", "eth0"),
-        "eth0 has an agent already: put the addresses of one device into one definition",
+        "another agent already uses interface eth0; put all VIPs of one interface into one config file",
     )?;
     let (code, said) = onemac(host, "b", "doctor other.yaml --host h1")?;
-    ensure!(code == Some(1) && said.contains("eth0 has an agent already"), "{said}");
-    refused("b", ("198.51.100.53", "192.0.2.53"), "already in another definition")?;
+    ensure!(code == Some(1) && said.contains("another agent already uses interface eth0"), "{said}");
+    refused("b", ("198.51.100.53", "192.0.2.53"), "already used by another instance")?;
     refused("b", ("198.51.100.11", "192.0.2.11"), "choose a different `gossip` port")?;
     let ipvs = "backends: { method: direct, engine: ipvs, servers: [{ address: 198.51.100.21 }] }";
     refused("b", ("track: sessions", ipvs), "set `engine: nft`")?;

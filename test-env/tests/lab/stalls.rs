@@ -297,13 +297,13 @@ fn an_empty_file_of_former_settings_blocks_no_start() -> Result<()> {
         fs::write(&file, broken)?;
         host.start_agent()?;
         lab.wait_settled()?;
-        wait_for_warning(&lab, host, "cannot read the former kernel settings")?;
+        wait_for_warning(&lab, host, "cannot read the saved sysctl values")?;
         ensure!(fs::read_to_string(host.run_dir().join("sysctls.json.broken"))? == broken);
         host.kill_agent();
     }
     fs::write(&file, "")?;
     let clean = host.onemac(&["clean"])?;
-    ensure!(clean.code == 0 && clean.stderr.contains("cannot read the former kernel settings"), "{clean:?}");
+    ensure!(clean.code == 0 && clean.stderr.contains("cannot read the saved sysctl values"), "{clean:?}");
     Ok(())
 }
 

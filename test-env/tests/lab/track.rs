@@ -192,7 +192,7 @@ impl<'a> Filler<'a> {
 fn table_warning(host: &Host) -> Result<Option<Value>> {
     let status = host.status()?;
     let mut warnings = status["warnings"].as_array().context("no warnings")?.iter();
-    let about = |w: &&Value| w["what"].as_str().is_some_and(|what| what.starts_with("conntrack's table"));
+    let about = |w: &&Value| w["what"].as_str().is_some_and(|what| what.starts_with("the conntrack table"));
     Ok(warnings.find(about).cloned())
 }
 

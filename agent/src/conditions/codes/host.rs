@@ -19,11 +19,6 @@ codes! {
          does not answer IPv6 clients."
         "Enable IPv6 or raise the MTU, then restore the host's own IPv6 address.";
 
-    NO_IPV6_SOURCE_ADDRESS "no-ipv6-source-address" ["own IPv6 address"]
-        "This host has no IPv6 address of its own"
-        "Outgoing IPv6 connections use a VIP as their source address, so the replies may go to other hosts."
-        "Add an IPv6 address to the VIP interface.";
-
     RULES_NOT_INSTALLED "rules-not-installed" ["rules"]
         "The nftables rules are not installed"
         "The agent could not install or restore its nftables rules. This host does not accept VIP traffic until it \
@@ -69,9 +64,10 @@ codes! {
 
     LOCAL_CLIENTS_NOT_ROUTED "local-clients-not-routed" ["own programs"]
         "Local programs cannot reach other hosts by the VIP"
-        "The agent could not install the routing rules that let programs on this host reach other hosts through a \
-         VIP. External clients are not affected."
-        "Use a kernel with policy routing (`CONFIG_IP_MULTIPLE_TABLES`).";
+        "The agent could not add the routes that let programs on this host reach other hosts through a VIP. External \
+         clients are not affected."
+        "The warning includes the kernel's error. `ip route show table all proto 147` lists the agent's routes. The \
+         agent retries every second.";
 
     CONTAINERS_NOT_ROUTED "containers-not-routed" ["inside"]
         "Some local containers cannot use the VIPs"

@@ -114,7 +114,7 @@ codes! {
 
     REVERSE_PATH_FILTER "reverse-path-filter" ["rp_filter"]
         "Strict reverse path filtering drops clients"
-        "`rp_filter` is 1 on the VIP interface and the default route uses another interface, so the kernel drops \
-         requests from IPv4 clients that are reached through that route."
+        "`rp_filter` is 1 on the VIP interface and replies to remote clients are routed through another interface, so \
+         the kernel drops the requests of those IPv4 clients."
         "Set `rp_filter` to 2 on the VIP interface, or route the clients through it.";
 }
