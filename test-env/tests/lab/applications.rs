@@ -31,7 +31,7 @@ fn passive_ftp_and_tftp_work_where_they_follow_the_rest() -> Result<()> {
     for name in ["ftp-passive", "tftp"] {
         let (works, _, said) = tried(name)?;
         ensure!(works == "30 of 30", "{said}");
-        ensure!(said.contains("further connections of open sessions (ftp") == (name != "tftp"), "{said}");
+        ensure!(said.contains("related connections of open sessions (ftp") == (name != "tftp"), "{said}");
     }
     Ok(())
 }
@@ -40,7 +40,7 @@ fn passive_ftp_and_tftp_work_where_they_follow_the_rest() -> Result<()> {
 #[ignore = "needs root"]
 fn fragments_reach_the_only_host_of_a_tunnel_with_the_setting_that_is_named() -> Result<()> {
     let (works, _, said) = tried("openvpn-single-apart")?;
-    ensure!(works != "30 of 30" && said.contains("write `- { name: default, follows: vpn }`"), "{said}");
+    ensure!(works != "30 of 30" && said.contains("add `- { name: default, follows: vpn }`"), "{said}");
     let (works, _, said) = tried("openvpn-single")?;
     ensure!(works == "30 of 30", "{said}");
     Ok(())

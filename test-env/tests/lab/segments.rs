@@ -241,7 +241,7 @@ fn agents_that_start_and_end_at_the_same_moment_restore_everything() -> Result<(
         lab.wait_settled()?;
         segments.dmz_is_served_by(&["h1", "h2"])?;
         let rules = host.netns().ip("rule show")?;
-        ensure!(rules.lines().count() == 5 && rules.contains("lookup local"), "{rules}");
+        ensure!(rules.lines().count() == 3 && rules.contains("lookup local"), "{rules}");
         host.signal_agent(Signal::SIGTERM)?;
         stop(agent)?;
         ensure!(host.wait_agent_exit(PATIENCE)?.success(), "{}", host.agent_log(20));
