@@ -48,6 +48,6 @@ fn its_frames_are_authentic_and_its_reports_are_read() {
         assert!(heard.report.view.is_some());
         assert!(heard.acknowledged.is_some());
         // A host of 0.1.0 adds nothing to its reports, and the core learns that once.
-        assert_eq!(received.more.map(|more| more.speaks), (seq == 12).then_some(7));
+        assert_eq!(received.more.map(|more| more.0.speaks), (seq == 12).then_some(7));
     }
 }
