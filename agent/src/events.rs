@@ -26,7 +26,7 @@ const TEXT: usize = 1000;
 /// Time within which a repetition is the same event, if the same host or service had no other event in between.
 const AGAIN: Duration = Duration::from_secs(60);
 
-/// Type of an event. The names are a contract (docs/events.md).
+/// Type of an event. The names are a contract (docs/reference/events.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[value(rename_all = "snake_case")]

@@ -1,5 +1,5 @@
 //! The journal of systemd, by its own protocol: each line of the log is a datagram of fields, and an event has fields that
-//! `journalctl` can select by (docs/events.md). Elsewhere the log is plain text.
+//! `journalctl` can select by (docs/reference/events.md). Elsewhere the log is plain text.
 
 use std::fmt::{Debug, Write as _};
 use std::io::{self, Write};

@@ -1,7 +1,7 @@
 //! The messages that the control socket, gossip and the daemon share, and the version of the protocol.
 //!
 //! An agent's answers to an operator are JSON. Keys may be added, never renamed: other people's tools read them
-//! (docs/configuration.md and the command line's contract).
+//! (docs/reference/configuration.md and the command line's contract).
 
 mod fault;
 

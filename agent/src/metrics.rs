@@ -1,6 +1,6 @@
 //! Metrics in the text format of Prometheus, made from a status.
 //!
-//! To add one, add a row to [`METRICS`] and one to docs/metrics.md; a test compares the two.
+//! To add one, add a row to [`METRICS`] and one to docs/reference/metrics.md; a test compares the two.
 
 use std::collections::BTreeMap;
 use std::fmt;

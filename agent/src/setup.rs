@@ -282,7 +282,7 @@ mod tests {
         assert_eq!(format!("{:032x}", u128::from_be_bytes(digest)), "332115805c0cf7e5052056a2a1af96db");
     }
 
-    /// docs/configuration.md says of each key whether `onemac reload` accepts a change.
+    /// docs/reference/configuration.md says of each key whether `onemac reload` accepts a change.
     #[test]
     fn the_manual_knows_what_a_reload_takes() {
         // By table of the manual: one key with another value than in the definition below.

@@ -1,7 +1,7 @@
 //! The kernel settings that the shared address needs, as a table: path, value, reason. The agent reads,
 //! compares, writes, and restores.
 //!
-//! Settings that were left out on purpose, and the reasons, are in docs/sysctls.md.
+//! Settings that were left out on purpose, and the reasons, are in docs/reference/sysctls.md.
 
 use std::net::IpAddr;
 

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Ownership tables from docs/ownership.md, written apart from the Rust code. Needs `pip install blake3`.
+"""Ownership tables from docs/internals/ownership.md, written apart from the Rust code. Needs `pip install blake3`.
 
     ownership.py vectors   the vectors that agent/core/tests/vectors/ownership.txt holds
-    ownership.py moves     the table in docs/ownership.md: what a death moves beyond the dead host's slices
+    ownership.py moves     the table in docs/internals/ownership.md: what a death moves beyond the dead host's slices
 """
 import random
 import struct

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use hickory_proto::op::{Edns, Message, MessageType, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use nix::sys::socket::setsockopt;
-use nix::sys::socket::sockopt::{Ipv4RecvErr, Ipv6RecvErr, Mark};
+use nix::sys::socket::sockopt::{Ipv4RecvErr, Ipv6RecvErr};
 use onemac_definition::{Keyword, Rcode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UdpSocket;
@@ -129,7 +129,6 @@ pub(crate) async fn ask_by_udp(
             None => there,
         };
         // Fails without the privilege, and then another host may answer.
-        let _ = setsockopt(&socket, Mark, &HERE);
         let _ = setsockopt(&socket, nix::sys::socket::sockopt::Priority, &HERE.cast_signed());
         tell_errors(&socket, ends.to)?;
         socket.send_to(&question.bytes, ends.to).await?;

@@ -2,7 +2,7 @@
 //!
 //! A pure function of the cluster's name, the service, the configured hosts with their weights, and which
 //! of them are eligible now. Specified, apart from this code and with vectors of an independent script, in
-//! `docs/ownership.md`. In short:
+//! `docs/internals/ownership.md`. In short:
 //!
 //! 1. every (slice, host) pair has a BLAKE3 score;
 //! 2. the *home* table gives each configured host its quota of slices, best scores first;

@@ -1,4 +1,4 @@
-//! The pages' definitions are read, and docs/configuration.md has the real errors and defaults.
+//! The pages' definitions are read, and docs/reference/configuration.md has the real errors and defaults.
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 

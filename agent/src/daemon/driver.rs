@@ -78,6 +78,7 @@ impl Driver {
         if left.is_some() && self.files.checkpoint.keep(left) {
             self.kernel.netfilter.finish().await;
             self.context.warnings.events().hand_over(&self.context.run_dir, true);
+            self.prepare_for_another_binary().await;
             return Ok(Ended::KernelServes);
         }
         Ok(Ended::HandedOver)

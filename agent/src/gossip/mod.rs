@@ -1,4 +1,4 @@
-//! Gossip between hosts: docs/wire.md.
+//! Gossip between hosts: docs/internals/wire-format.md.
 //!
 //! `onemac-decisions` makes and reads the messages. [`beacon`] carries them as frames on the service wire; [`socket`] owns the UDP
 //! socket on the host's gossip address, where [`auth`] authenticates every datagram and refuses replays. chitchat is

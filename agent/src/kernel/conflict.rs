@@ -12,7 +12,7 @@ use nix::libc;
 use nix::net::if_::if_nametoindex;
 use onemac_rules::{MacAddr, Wanted};
 
-use super::discovery::{announcement, answer, question};
+use super::discovery::{announcement, answer, question, with_router_flag};
 use super::packet::PacketSocket;
 use super::packet_filter::{ADVERTISEMENT, arp_or_icmpv6};
 use crate::failure::{Failure, Result};
@@ -68,7 +68,9 @@ impl Holders {
 pub async fn announce(wanted: Wanted) -> Result<()> {
     let announce = move || {
         let socket = PacketSocket::open(if_nametoindex(wanted.device.as_str())?, 0)?;
-        let frame = |vip: &IpAddr| announcement(wanted.device_mac, *vip, wanted.cluster_mac);
+        let frame = |vip: &IpAddr| {
+            with_router_flag(announcement(wanted.device_mac, *vip, wanted.cluster_mac)?, wanted.router)
+        };
         wanted.vips.iter().filter_map(frame).try_for_each(|frame| socket.send(&frame))
     };
     // Closing such a socket takes the kernel many milliseconds.

@@ -121,6 +121,20 @@ pub fn announcement(from: MacAddr, vip: IpAddr, mac: MacAddr) -> Option<Vec<u8>>
     }
 }
 
+/// Sets the Router flag in a neighbour advertisement if the VIP is a gateway. Without it, clients drop their default route
+/// (RFC 4861, 7.2.5). Other frames are returned unchanged.
+pub fn with_router_flag(mut frame: Vec<u8>, is_router: bool) -> Option<Vec<u8>> {
+    if is_router && EthernetPacket::new(&frame)?.get_ethertype() == EtherTypes::Ipv6 {
+        let (headers, message) = frame.split_at_mut(ETHERNET + IPV6);
+        let ip = Ipv6Packet::new(&headers[ETHERNET..])?;
+        let mut advert = MutableNeighborAdvertPacket::new(message)?;
+        advert.set_flags(advert.get_flags() | NeighborAdvertFlags::Router);
+        let sum = icmpv6::checksum(&Icmpv6Packet::new(message)?, &ip.get_source(), &ip.get_destination());
+        MutableIcmpv6Packet::new(message)?.set_checksum(sum);
+    }
+    Some(frame)
+}
+
 /// Builds an ARP request; `sender` may be unspecified.
 fn arp_request(from: MacAddr, (mac, sender): (MacAddr, Ipv4Addr), asked: Ipv4Addr) -> Option<Vec<u8>> {
     let mut frame = [&[0xff; 6][..], &from.0, &EtherTypes::Arp.0.to_be_bytes(), &[0; ARP]].concat();
@@ -257,6 +271,16 @@ mod tests {
         let frame = announcement(MINE, vip6.into(), cluster).unwrap();
         let message = Icmpv6Packet::new(&frame[ETHERNET + IPV6..]).unwrap();
         assert_eq!(message.get_checksum(), icmpv6::checksum(&message, &vip6, &ALL_NODES));
+    }
+
+    #[test]
+    fn gateway_announcement_has_the_router_flag_and_a_valid_checksum() {
+        let vip: Ipv6Addr = "2001:db8::1".parse().unwrap();
+        let frame = with_router_flag(announcement(MINE, vip.into(), MINE).unwrap(), true).unwrap();
+        let message = &frame[ETHERNET + IPV6..];
+        assert_ne!(NeighborAdvertPacket::new(message).unwrap().get_flags() & NeighborAdvertFlags::Router, 0);
+        let message = Icmpv6Packet::new(message).unwrap();
+        assert_eq!(message.get_checksum(), icmpv6::checksum(&message, &vip, &ALL_NODES));
     }
 
     #[test]

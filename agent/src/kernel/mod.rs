@@ -48,7 +48,6 @@ use tokio::sync::{mpsc, watch};
 
 use self::fence::Fence;
 use self::gate::Gate;
-pub use self::legacy_routing::{HERE_TABLE, TABLE as PROGRAMS_TABLE};
 use self::link::{Device, Links, ServiceDevice};
 pub use self::netfilter::Leftover;
 use self::netfilter::{Committed, Netfilter, Shared};

@@ -2,7 +2,7 @@
 //!
 //! Its frames reach every host. An answer is for the host that has translated the connection: the client's slice tells
 //! which host that may be, and conntrack knows it. Connections that servers open themselves leave by the host that has
-//! the destination's slice, with that host's address. docs/director.md explains the use.
+//! the destination's slice, with that host's address. docs/reference/director.md explains the use.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

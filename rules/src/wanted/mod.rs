@@ -1,7 +1,7 @@
 //! Turns the wanted state of a host into its rules.
 //!
 //! This is the one place that knows why each rule exists. It is a pure function: the same [`Wanted`] gives
-//! the same [`Ruleset`], and nothing is read from the machine. docs/ruleset.md and docs/ruleset-details.md explain the result.
+//! the same [`Ruleset`], and nothing is read from the machine. docs/ruleset.md and docs/internals/ruleset-details.md explain the result.
 
 mod addresses;
 mod answering;

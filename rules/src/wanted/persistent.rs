@@ -1,5 +1,5 @@
 //! Clients that stay with their server for some time after their last new connection, even if the slots change: a map
-//! from clients to servers is looked up before the slots. docs/director.md explains the use.
+//! from clients to servers is looked up before the slots. docs/reference/director.md explains the use.
 
 use std::{net::IpAddr, time::Duration};
 

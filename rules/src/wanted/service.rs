@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use super::{HEIR, INCOMING, LEASED, MOVING, RELAYING, SHARED, TAKING};
 use crate::model::*;
 
-/// State of a slice on this host, which decides about its packets. docs/moves.md shows a slice's way from host to host.
+/// State of a slice on this host, which decides about its packets. docs/internals/handover.md shows a slice's way from host to host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SliceState {
     /// Another host's: dropped.

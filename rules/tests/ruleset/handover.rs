@@ -1,4 +1,4 @@
-//! A whole hand-over of all slices from one host to another, step by step as docs/moves.md tells it, with
+//! A whole hand-over of all slices from one host to another, step by step as docs/internals/handover.md tells it, with
 //! real servers and clients: no datagram is lost or answered twice, no connection breaks, no new one waits.
 //! Needs root.
 

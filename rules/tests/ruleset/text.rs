@@ -9,7 +9,7 @@ fn golden(name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(format!("{name}.nft"))
 }
 
-/// docs/sysctls.md explains every setting.
+/// docs/reference/sysctls.md explains every setting.
 #[test]
 fn the_documentation_names_every_sysctl() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/sysctls.md");
@@ -17,7 +17,7 @@ fn the_documentation_names_every_sysctl() {
     for (v4, v6) in [(true, true), (true, false)] {
         for setting in onemac_rules::sysctl::wanted("DEVICE", "onemac0", v4, v6, true) {
             let row = format!("`{}` | {} |", setting.path.replace("DEVICE", "*device*"), setting.value);
-            assert!(page.contains(&row), "docs/sysctls.md has no row {row}");
+            assert!(page.contains(&row), "docs/reference/sysctls.md has no row {row}");
         }
     }
 }

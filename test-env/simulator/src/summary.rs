@@ -82,6 +82,7 @@ pub fn run_all(series: &Series, progress: impl Fn(u64) + Sync) -> Summary {
             }
             total.counts.judged += outcome.counts.judged;
             total.counts.datagrams += outcome.counts.datagrams;
+            total.counts.router_probes += outcome.counts.router_probes;
             total.counts.commits += outcome.counts.commits;
             total.counts.asks += outcome.counts.asks;
             total.counts.lists += outcome.counts.lists;

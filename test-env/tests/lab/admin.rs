@@ -172,7 +172,7 @@ fn after_a_power_cut_the_host_with_the_old_file_boots_first() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn all_agents_are_started_anew_at_once() -> Result<()> {
-    let lab = serving(3)?;
+    let lab = serving_by(&Plan::hosts(3).lease(OUTLASTS_A_START))?;
     let (crowd, watch) = (crowd(&lab)?, ask(&lab)?);
     lab.hosts().iter().try_for_each(|host| host.signal_agent(Signal::SIGTERM))?;
     for host in lab.hosts() {

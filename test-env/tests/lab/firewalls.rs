@@ -1,4 +1,4 @@
-//! Firewalls of the host, with the ports open that docs/firewalls.md names: nft, iptables, and the programs ufw and firewalld
+//! Firewalls of the host, with the ports open that docs/reference/firewalls.md names: nft, iptables, and the programs ufw and firewalld
 //! themselves. And Docker's rules for a published port.
 
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ trait Firewall: Sized {
     /// Closes a host, except for gossip between the hosts. New UDP flows may pass, where the firewall can express that: untracked
     /// packets are not new.
     fn close(host: &Host) -> Result<Self>;
-    /// Lets DNS in, as docs/firewalls.md says.
+    /// Lets DNS in, as docs/reference/firewalls.md says.
     fn open(&self, host: &Host) -> Result<()>;
     /// Loads the same rules once more, as an operator does.
     fn reload(&self, host: &Host) -> Result<()>;

@@ -68,7 +68,7 @@ fn guests_beside_the_shared_device_are_named() -> Result<()> {
     let said = host.onemac(&["doctor"])?.stdout;
     ensure!(said.contains("guests attached through tap7 cannot reach the VIPs"), "{said}");
     let (netns, prober) = guest(&lab, host, "link set tap7 name eth7\nlink set eth7 netns GUEST name eth0")?;
-    ensure!(prober.udp()?.answered_once() == 0, "it works by now: change docs/devices.md");
+    ensure!(prober.udp()?.answered_once() == 0, "it works by now: change docs/reference/interfaces.md");
     let said = host.onemac(&["doctor"])?.stdout;
     ensure!(said.contains("in another namespace cannot reach the VIPs"), "{said}");
     // A second card of the guest leads to its host.

@@ -1,8 +1,8 @@
 //! Turns reports into messages, and messages into reports. Pure: bytes in, bytes out.
 //!
-//! A message is [`Header`], then one of: a heartbeat; a heartbeat and its body; a piece of a body (docs/wire.md has the bytes).
+//! A message is [`Header`], then one of: a heartbeat; a heartbeat and its body; a piece of a body (docs/internals/wire-format.md has the bytes).
 //! The same messages go as frames to all and as datagrams to one. A datagram holds only for one run of its receiver
-//! (docs/wire.md); a frame has no receiver, so a host's frames are believed only after it has named our run. From then on a
+//! (docs/internals/wire-format.md); a frame has no receiver, so a host's frames are believed only after it has named our run. From then on a
 //! later message was sent later.
 //!
 //! A heartbeat also names the hosts whose messages do not arrive as they should, and so each host learns what to do: send to them

@@ -127,7 +127,8 @@ impl Target {
         self.mac.is_some()
             && self.failing_since.is_some()
             && self.lost_of_last(4) > 0
-            && self.rate_limited_since.is_none()
+            // A link that fails during a calibration looks like a rate limit, but a limit lets some probes through.
+            && (self.rate_limited_since.is_none() || self.lost_of_last(8) == 8)
             && has_lasted(self.replies_to_peer_since)
             && (is_scattered || has_lasted(self.failing_since))
     }

@@ -188,12 +188,19 @@ fn scattered_loss_cuts_a_host_off_sooner_than_total_loss() {
 }
 
 #[test]
+fn link_that_fails_during_calibration_cuts_the_host_off() {
+    let mut host = Host::new();
+    host.run(12_000, |probe| probe == 1);
+    assert!(host.reachability.is_cut_off(host.now(), false));
+}
+
+#[test]
 fn router_counts_as_reliable_soon_after_an_outage() {
     let mut host = Host::healthy();
     for down_ms in [40_000, 3000, 3000] {
         host.run(down_ms, |_| false);
         assert!(host.reachability.router_states().eq([(ROUTER, false)]));
-        host.run(3000, |_| true);
+        host.run(10_000, |_| true);
         assert!(host.reachability.router_states().eq([(ROUTER, true)]));
     }
 }

@@ -39,13 +39,13 @@ codes! {
         "Messages from a configured host fail authentication, so the two hosts cannot form a cluster. A host waits \
          while a host with the other secret is serving."
         "Copy the correct secret file to the host that has the wrong one, and run `systemctl restart onemac` on it. \
-         To change the secret of a running cluster, use `onemac keygen --add`.";
+         To change the secret of a running cluster, use `onemac keygen --add FILE`.";
 
     SECRET_ROTATION "secret-rotation" ["secret"]
         "A secret rotation is in progress"
         "At least one host accepts two secrets. Clients are not affected, but the old secret stays valid until the \
          rotation is finished."
-        "Follow the next step that the warning gives. The last step is to run `onemac keygen --drop`, copy the file \
+        "Follow the next step that the warning gives. The last step is to run `onemac keygen --drop FILE`, copy the file \
          to every host and reload them.";
 
     SECRET_REUSED "secret-reused" ["secret copied"]

@@ -109,6 +109,7 @@ impl Driver {
         let same = (&wanted.vips, &wanted.services, wanted.device.as_str())
             == (&before.vips, &setup::kernel_services(before), device)
             && setup::forwarded(definition) == setup::forwarded(before)
+            && wanted.prefixes == before.vip_prefixes
             && wanted.gateway == setup::gateway(before);
         let hosts = definition.hosts.iter().map(|h| h.gossip.ip());
         self.kernel.keep_apart_from(wanted.vips.clone(), hosts.collect());
@@ -166,6 +167,13 @@ impl Driver {
         self.reread_secrets().map(drop)
     }
 
+    /// Removes the VIPs' local routes if the binary has been replaced: 0.2.0 does not know them and would never remove them.
+    pub(super) async fn prepare_for_another_binary(&self) {
+        if std::env::current_exe().is_ok_and(|mine| mine != self.context.program) {
+            self.kernel.links.forget_ways_out(&[]).await.unwrap_or_else(|error| tracing::warn!("{error}"));
+        }
+    }
+
     /// Executes the program again, with the same incarnation. Returns only if that fails.
     pub(super) async fn restart(&mut self) {
         let Some((until, answer)) = self.requests.restart.pending.take() else { return };
@@ -195,10 +203,7 @@ impl Driver {
         // The answer has to leave before its socket is gone.
         tokio::time::sleep(Duration::from_millis(5)).await;
         self.context.warnings.events().hand_over(&self.context.run_dir, true);
-        // An earlier release does not know of these routes, and its checks would ask other hosts.
-        if std::env::current_exe().is_ok_and(|mine| mine != self.context.program) {
-            self.kernel.links.forget_ways_out(&[]).await.unwrap_or_else(|error| tracing::warn!("{error}"));
-        }
+        self.prepare_for_another_binary().await;
         restart::execute(&self.context.program, &self.context.host.name);
         self.context.warnings.events().hand_over(&self.context.run_dir, false);
         // An agent that starts later must not use the state of this moment.

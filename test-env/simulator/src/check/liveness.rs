@@ -72,6 +72,7 @@ fn is_covered(world: &World) -> bool {
     };
     world.has_clients()
         && world.foreign_owners == 0
+        && !world.has_unmodelled_machines
         && world.network.is_healthy()
         && world.hosts.iter().all(is_working)
         && agents().all(|agent| Some(agent) == agents().next())

@@ -141,6 +141,8 @@ pub struct World {
     pub foreign_owners: u32,
     /// The machine that hosts probe.
     pub router: RouterState,
+    /// Whether a test feeds the agents messages of machines that this world does not model. Liveness cannot be checked then.
+    pub has_unmodelled_machines: bool,
     /// True time.
     pub now: At,
     /// The hosts.
@@ -212,6 +214,7 @@ impl World {
             files: [(0, first)].into(),
             stranger: None,
             foreign_owners: 0,
+            has_unmodelled_machines: false,
             router: RouterState::default(),
             cluster,
             now: 0,

@@ -170,23 +170,25 @@ fn who_serves_by_another_definition_agrees_to_nothing() {
 }
 
 #[test]
-fn a_host_that_hears_only_another_secret_says_so_and_holds_nothing() {
+fn host_waits_its_turn_behind_one_with_another_secret_and_says_so() {
     let mut world = asleep(&serve(2));
-    start(&mut world, 0);
+    world.has_unmodelled_machines = true;
+    start(&mut world, 1);
     for _ in 0..40 {
         passes(&mut world, 100);
-        world.feed(0, Input::Unauthenticated { host: name(1) });
+        world.feed(1, Input::Unauthenticated { host: name(0) });
     }
-    let secret = HoldReason::Secret { hosts: [name(1)].into() };
-    assert_eq!((hold(&world, 0), world.accepts(0).len()), (Some(secret), 0));
+    let secret = HoldReason::Secret { hosts: [name(0)].into() };
+    assert_eq!((hold(&world, 1), world.accepts(1).len()), (Some(secret), 0));
     passes(&mut world, 2000);
-    assert_eq!(world.accepts(0).len(), SLICES);
+    assert_eq!(world.accepts(1).len(), SLICES);
 }
 
 /// A new secret comes to one host after the other, and the old one is no longer accepted.
 #[test]
 fn hosts_with_a_new_secret_wait_until_nobody_serves_by_the_old_one() {
     let mut world = asleep(&serve(4));
+    world.has_unmodelled_machines = true;
     (0..2).for_each(|host| start(&mut world, host));
     for _ in 0..50 {
         passes(&mut world, 100);
@@ -217,6 +219,7 @@ fn strangers_of_the_same_names_keep_nobody_from_serving() {
 #[test]
 fn hosts_that_join_wait_for_a_stranger_at_their_address_and_hosts_that_serve_do_not() {
     let mut world = asleep(&serve(2));
+    world.has_unmodelled_machines = true;
     (0..2).for_each(|host| start(&mut world, host));
     let answered = |world: &mut World, by| (0..2).for_each(|host| world.feed(host, Input::Answered { by }));
     answered(&mut world, Some([2; 6]));
@@ -377,6 +380,7 @@ fn a_host_whose_clock_went_back_begins_an_incarnation_after_its_last_one() {
 fn a_host_whose_name_was_taken_comes_back_when_the_other_machine_has_gone() {
     for words in [9, 50] {
         let mut world = whole(&serve(3));
+        world.has_unmodelled_machines = true;
         for seq in 0..words {
             let mut report = node(&world, 1).report();
             report.stamp = Stamp { incarnation: node(&world, 1).incarnation() + 1, seq };

@@ -1,6 +1,7 @@
 //! Two hosts behind an ordinary router, and clusters that boot with different files.
 
 use onemac_core::node::Partition;
+use onemac_sim::check::Checks;
 use onemac_sim::clock::MS;
 use onemac_sim::config::{Config, Router};
 use onemac_sim::fault::{Fault, Incarnation};
@@ -8,6 +9,8 @@ use onemac_sim::stories::{at, config, node, owned, passes, violations, whole};
 use onemac_sim::world::World;
 
 const FOREVER: u64 = 3_600_000;
+/// Time after which both hosts have noticed a rate limit of their router.
+const CALIBRATED_MS: u64 = 10_000;
 const ROUTERS: [Router; 3] = [Router::Plain, Router::RateLimited, Router::None];
 
 fn pairs(routers: &[Router]) -> impl Iterator<Item = Config> {
@@ -30,6 +33,7 @@ fn boot(world: &mut World, host: usize) {
 fn failover_takes_one_expiry_behind_any_router() {
     for config in pairs(&ROUTERS) {
         let mut world = whole(&config);
+        passes(&mut world, CALIBRATED_MS);
         let incarnation = node(&world, 1).incarnation();
         world.befall(Fault::PowerCut { host: 0 });
         assert_owned_within(&mut world, 1100, [0, 16]);
@@ -61,10 +65,10 @@ fn survivor_serves_when_the_router_returns() {
 #[test]
 fn lone_host_that_stopped_receiving_yields_to_a_peer_that_boots() {
     for config in pairs(&ROUTERS) {
-        let mut world = whole(&config);
-        world.befall(Fault::PowerCut { host: 1 });
-        passes(&mut world, 5000);
-        world.befall(Fault::Deaf { host: 0, ms: FOREVER });
+        let plan =
+            [at(12_000, Fault::PowerCut { host: 1 }), at(17_000, Fault::Deaf { host: 0, ms: FOREVER })];
+        let mut world = World::new(config.clone(), &plan, Checks::new(&config, &plan));
+        passes(&mut world, 17_000);
         boot(&mut world, 1);
         assert_owned_within(&mut world, 11_000, [0, 16]);
     }
@@ -137,6 +141,7 @@ fn agent_that_resumes_from_an_outdated_checkpoint_acquires_nothing_twice() {
 fn router_gets_about_one_probe_a_second_while_the_peer_is_down() {
     for config in pairs(&ROUTERS) {
         let mut world = whole(&config);
+        passes(&mut world, CALIBRATED_MS);
         world.befall(Fault::PowerCut { host: 0 });
         passes(&mut world, 5000);
         let before = world.counts.router_probes;

@@ -18,11 +18,10 @@ fn two_thousand_runs_break_no_promise() {
     assert_eq!(summary.runs, 2000);
     // The faults are real: many of them, of each kind, and partitions with an owner on either side.
     let counts = summary.counts;
+    // Vanishing replies are planned only behind an ordinary router.
+    let is_frequent = |(kind, count): (&String, &u64)| *count > if kind == "AnswersVanish" { 15 } else { 30 };
     assert!(counts.faults.values().sum::<u64>() > 20_000 && summary.excused.times > 5, "{counts:?}");
-    assert!(
-        counts.faults.len() == 34 && counts.faults.values().all(|&of_a_kind| of_a_kind > 30),
-        "{counts:?}"
-    );
+    assert!(counts.faults.len() == 34 && counts.faults.iter().all(is_frequent), "{counts:?}");
     // The runs are real in which only one host may notice a fault.
     assert!(counts.judged > 350, "{counts:?}");
 }

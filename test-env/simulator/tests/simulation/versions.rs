@@ -44,6 +44,7 @@ fn who_joins_waits_for_those_who_serve_and_for_newer_ones_that_are_about_to() {
         (Part::None, true, false),
     ] {
         let mut world = asleep(&serve());
+        world.has_unmodelled_machines = true;
         start(&mut world, &[0, 1]);
         hears(&mut world, &[0, 1], part, newer, 3000);
         let expected = waits.then(|| HoldReason::Version { hosts: [name(2)].into() });
@@ -138,6 +139,7 @@ fn a_nap_does_not_count_as_silence_of_another_version() {
     for offset in (0..100).step_by(20) {
         for ms in [700, 750, 780, 795] {
             let mut world = asleep(&serve());
+            world.has_unmodelled_machines = true;
             start(&mut world, &[0]);
             passes(&mut world, offset);
             hears(&mut world, &[0], Part::Serves, false, 5000);

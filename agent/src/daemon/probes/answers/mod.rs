@@ -335,7 +335,7 @@ impl Answers {
         let is_ours = !mute.is_empty() && who(serving, &mute) == Some(context.host.name.as_str());
         let is_unanswered = |asker: IpAddr| owner(here, asker).is_some_and(|owner| mute.contains(owner));
         let definition = &context.definition;
-        let answer = (&definition.vips[..], definition.mac.octets().into());
+        let answer = (&definition.vips[..], definition.mac.octets().into(), definition.router);
         self.stand_in.follow(is_ours, (path.index, MacAddr(path.mac)), answer, wire, is_unanswered);
     }
 }

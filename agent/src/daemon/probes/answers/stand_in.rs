@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use onemac_rules::MacAddr;
 
 use super::wire::{Wire, frames, questions};
-use crate::kernel::discovery::{asked, reply};
+use crate::kernel::discovery::{asked, reply, with_router_flag};
 use crate::kernel::packet::PacketSocket;
 
 #[derive(Default)]
@@ -33,7 +33,7 @@ impl StandIn {
         &mut self,
         is_ours: bool,
         (index, mac): (u32, MacAddr),
-        (vips, cluster_mac): (&[IpAddr], MacAddr),
+        (vips, cluster_mac, is_router): (&[IpAddr], MacAddr, bool),
         wire: &Wire,
         is_unanswered: impl Fn(IpAddr) -> bool,
     ) {
@@ -44,7 +44,9 @@ impl StandIn {
         for frame in self.questions.iter().flat_map(frames) {
             let Some((asker, vip)) = asked(&frame).filter(|(_, vip)| vips.contains(vip)) else { continue };
             if asker.0 != mac && is_unanswered(asker.1) {
-                wire.send(reply(mac, (vip, cluster_mac), asker));
+                wire.send(
+                    reply(mac, (vip, cluster_mac), asker).and_then(|it| with_router_flag(it, is_router)),
+                );
             }
         }
     }
