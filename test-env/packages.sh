@@ -151,7 +151,8 @@ bare_debian() {
 # and rustc, and nothing else: a program of a package that nobody declared is not found, on whatever machine.
 declared_path() {
     # Not under target/: some tests run programs as other users, who cannot enter a home directory of mode 0700.
-    local cache=/run/test-env-onemac packages programs path link new
+    # Not under /run either: some tests mount an empty one.
+    local cache=/var/cache/test-env-onemac packages programs path link new
     mapfile -t packages < <(
         dpkg-query --show --showformat='${Essential} ${Priority} ${Package}\n' | sed -n 's/^yes .* //p; s/^no required //p'
         printf '%s\n' "$@"
