@@ -99,7 +99,7 @@ fn an_old_file_comes_back_on_one_host() -> Result<()> {
         third.start_agent()?;
         wait_for(&lab, "h3 to say why it waits", || {
             let said = problems(third)?;
-            Ok(said.contains("definition") && said.contains("h1, h2") && said.contains("hosts"))
+            Ok(said.contains("config-mismatch") && said.contains("h1, h2") && said.contains("hosts"))
         })?;
         wait_for(&lab, "the others to name it", || Ok(problems(lab.host(1))?.contains("h3")))?;
         thread::sleep(Duration::from_secs(3));
@@ -227,7 +227,7 @@ fn a_definition_by_which_nobody_would_serve_is_refused_and_taken_back() -> Resul
     // The new machines start, and wait for the old ones until these have the file.
     lab.host(3).start_agent()?;
     lab.host(4).start_agent()?;
-    wait_for(&lab, "the new ones to wait", || Ok(problems(lab.host(3))?.contains("definition")))?;
+    wait_for(&lab, "the new ones to wait", || Ok(problems(lab.host(3))?.contains("config-mismatch")))?;
     wait_for(&lab, "the old ones to hear them", || {
         Ok(problems(lab.host(1))?.contains("h3") && problems(lab.host(2))?.contains("h3"))
     })?;

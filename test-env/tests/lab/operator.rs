@@ -67,7 +67,7 @@ fn a_drain_and_weight_zero_name_the_sessions_that_they_break() -> Result<()> {
     let mut plan = Plan::hosts(2);
     plan.definition.more = "services:\n  - { name: vpn, ports: [1194], protocols: [udp] }\n".into();
     let lab = Lab::start(&plan)?;
-    let sessions = "sessions by UDP (vpn)";
+    let sessions = "UDP sessions (vpn)";
     ensure!(!says(lab.host(1), 0, &["weight", "h1", "2"], &[])?.contains(sessions));
     says(lab.host(1), 0, &["weight", "h1", "0"], &[sessions])?;
     says(lab.host(1), 0, &["drain"], &[sessions]).map(drop)

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use onemac_test_env::web::Identity;
-use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
 
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
@@ -15,6 +15,8 @@ impl Authority {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::new(Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        // With the default name, which the servers' certificates have too, OpenSSL takes those for self-signed.
+        params.distinguished_name.push(DnType::CommonName, "lab authority");
         let certificate = params.self_signed(&key)?.pem();
         Ok(Authority { issuer: Issuer::new(params, key), certificate })
     }
