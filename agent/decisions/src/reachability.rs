@@ -120,7 +120,7 @@ impl Reachability {
         match &mut self.burst {
             Some(burst) if burst.target == address => burst.replies += 1,
             _ if target.deadline.take().is_some() => target.record_regular(now, true),
-            _ => return,
+            _ => return target.late_reply = Some(now),
         }
         let is_regular = self.burst.as_ref().is_none_or(|burst| burst.target != address);
         self.self_check.iter_mut().for_each(|check| check.replied(address, is_regular));

@@ -11,6 +11,8 @@ const LOSSY: u32 = 8;
 const STILL_LOSSY: u32 = 3;
 /// Time within which every host notices that a router has failed or returned. Until then the hosts' results may differ.
 const NOTICED: Duration = Duration::from_secs(3);
+/// Time to wait for late replies before probes count as really lost.
+const LATE_REPLIES: Duration = Duration::from_millis(500);
 /// Age at which a reply says nothing about the present.
 const STALE: Duration = Duration::from_secs(10);
 /// Number of replies after which a burst tests again whether the machine rate-limits ARP.
@@ -24,6 +26,8 @@ pub(super) struct Target {
     /// When the outstanding regular probe times out.
     pub deadline: Option<Time>,
     pub last_reply: Option<Time>,
+    /// When a reply last arrived that no probe was waiting for.
+    pub late_reply: Option<Time>,
     /// Since when another host has reported without a break that this machine replies to it.
     pub replies_to_peer_since: Option<Time>,
     /// The last 32 probes, the newest in bit 0. A set bit is a lost probe.
@@ -124,8 +128,11 @@ impl Target {
         let has_lasted = |since: Option<Time>| since.is_some_and(|since| now.since(since) >= NOTICED);
         // A router that goes down or comes up loses one run of probes. Scattered losses rule that out at once.
         let is_scattered = runs(self.losses & 0xff) > 1;
+        // A handover over a link that delays frames would duplicate replies. The self-check deals with such a link.
+        let is_delayed = self.late_reply.is_some_and(|at| now.since(at) < NOTICED * 2);
         self.mac.is_some()
-            && self.failing_since.is_some()
+            && !is_delayed
+            && self.failing_since.is_some_and(|since| now.since(since) >= LATE_REPLIES)
             && self.lost_of_last(4) > 0
             // A link that fails during a calibration looks like a rate limit, but a limit lets some probes through.
             && (self.rate_limited_since.is_none() || self.lost_of_last(8) == 8)
