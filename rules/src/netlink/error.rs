@@ -250,8 +250,8 @@ mod tests {
             (Object::InetRules, Errno::ENOENT, "conntrack"),
             (Object::Conntrack, Errno::EINVAL, "nf_conntrack_netlink"),
             (Object::Rules, Errno::EOPNOTSUPP, "CONFIG_NFT_HASH"),
-            (Object::Rules, Errno::ENOENT, "install them again"),
-            (Object::Elements, Errno::ENOENT, "install them again"),
+            (Object::Rules, Errno::ENOENT, "must be reinstalled"),
+            (Object::Elements, Errno::ENOENT, "must be reinstalled"),
             (Object::Elements, Errno::ENFILE, "set is full"),
             (Object::Set, Errno::ERANGE, "report"),
         ] {

@@ -12,8 +12,8 @@ use serde_json::Value;
 const PATIENCE: Duration = Duration::from_secs(60);
 const EVERY: Duration = Duration::from_millis(100);
 
-const LOST: &str = "is not receiving VIP traffic";
-const DROPPED: &str = "is dropped there before the firewall's input chain";
+const LOST: &str = "HOST is not receiving VIP traffic";
+const DROPPED: &str = "reaches HOST, but is dropped there before the firewall's input chain";
 
 /// Commands that add a second device, by which the host may then send all packets, or all of one IP version.
 const BY_ANOTHER: &str = "ip link add uplink type veth peer name far; ip link set far up; ip link set uplink up; \
@@ -30,7 +30,7 @@ struct Cause<'a> {
 
 impl Cause<'_> {
     fn why(&self) -> String {
-        format!("{} {}", self.host.name(), self.why)
+        self.why.replace("HOST", &self.host.name())
     }
 }
 
