@@ -142,12 +142,12 @@ impl Reachability {
         check.observe(traffic, is_from_target);
     }
 
-    /// Whether a self-check is under way. It needs [`Self::poll`] after every step of the agent.
+    /// Whether a self-check is under way. It needs a poll after every step of the agent.
     pub fn is_checking(&self) -> bool {
         self.self_check.is_some()
     }
 
-    /// Returns the time of the next [`Self::poll`], if there is anything to probe.
+    /// Returns the time of the next poll, if there is anything to probe.
     pub fn due(&self) -> Option<Time> {
         let deadlines = self.targets.values().filter_map(|target| target.deadline);
         let next = self.burst.as_ref().map_or(self.next_round, |burst| burst.next);
