@@ -149,7 +149,7 @@ fn the_ports_of_one_client_are_shared() -> Result<()> {
     let ended = owner(&[])?;
     ensure!(ended.code == 2 && ended.stderr.contains("--port"), "{ended:?}");
     let ended = owner(&["--port", "4711"])?;
-    ensure!(ended.code == 0 && ended.stdout.contains("owns"), "{ended:?}");
+    ensure!(ended.code == 0 && ended.stdout.contains("owned by"), "{ended:?}");
     // Another affinity would make two owners while hosts change one after the other.
     let host = lab.host(1);
     let file = std::fs::read_to_string(host.definition_path())?;
