@@ -113,7 +113,7 @@ fn a_service_that_is_not_tracked_leaves_no_entry_and_others_do() -> Result<()> {
     let told = both.host(1).onemac(&["status"])?.stdout;
     ensure!(!told.contains("table is"), "{told}");
     let log = both.host(1).agent_log(1000);
-    ensure!(log.contains("because TCP connections of default, mail are to survive"), "{log}");
+    ensure!(log.contains("so that the TCP connections of default, mail survive"), "{log}");
     Ok(())
 }
 
