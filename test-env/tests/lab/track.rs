@@ -1,6 +1,5 @@
 //! Services in conntrack: which packets it tracks, and which not.
 
-use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -332,22 +331,14 @@ fn with_a_full_table() -> Result<()> {
     Ok(())
 }
 
-/// The kernel refuses the agent's echo requests while conntrack's table is full, which is likely on a host that has just got all
-/// clients. A rule has the same effect at a known moment. The host must not take itself for cut off.
+/// The kernel refuses to send echo requests while the conntrack table is full, which is likely on a host that has just taken over
+/// all clients. A rule has the same effect at a known moment. Failover must not depend on ICMP.
 #[test]
 #[ignore = "needs root"]
 fn a_host_that_may_not_send_echo_requests_takes_over_from_a_dead_one() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     let (left, dead) = (lab.host(1), lab.host(2));
     let _server = left.start_server(INSIDE)?;
-    // The first surveys follow each other closely, and would find the other way to ask.
-    lab.wait_until("the router to answer in three surveys", PATIENCE * 3, || {
-        let echoes = left.netns().run("conntrack", &["-L", "-p", "icmp"])?;
-        let answered = echoes.lines().filter(|echo| !echo.contains("UNREPLIED"));
-        let surveys: BTreeSet<_> =
-            answered.filter_map(|echo| echo.split(' ').find(|word| word.starts_with("id="))).collect();
-        Ok(surveys.len() >= 3)
-    })?;
     let rules = "table inet refuse { chain output { type filter hook output priority filter; \
                  icmp type echo-request drop; icmpv6 type echo-request drop; }; }";
     left.netns().run("nft", &[rules])?;
