@@ -154,8 +154,8 @@ impl Kernel {
         }
         let shared = self.shared_device(path, &service, &mut repairs).await?;
         let gateway = gateway_device(&self.links, &mut path.wanted).await?;
-        self.gate.stand_on(indices(&shared, &gateway));
         let made = indices(&shared, &gateway);
+        self.gate.stand_on(made.clone());
         let own = self.links.host_addresses(&made).await?;
         let macs = [shared.mac, gateway.as_ref().and_then(|(_, device)| device.mac)];
         self.ensure_fences(path, made.into_iter().zip(macs.into_iter().flatten()).collect(), &mut repairs)
