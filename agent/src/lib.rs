@@ -1,45 +1,22 @@
-//! The onemac agent: everything around the decisions of `onemac-core`.
+//! The onemac agent: the I/O layer around the decisions of `onemac-core` and `onemac-decisions`.
 //!
-//! Inputs and outputs: a command line in [`cli`] and [`command`]; a gossip datagram in `gossip`; the kernel's state in `kernel`;
-//! an operator's request in `control`. `daemon` is the one loop that ties them to the core. A client's packet never passes
-//! through here at all: the kernel's rules, which [`onemac_rules`] describes, decide about it.
+//! Client packets never pass through this crate. The kernel filters them, using the ruleset that [`onemac_rules`]
+//! describes. `docs/architecture.md` has a map of the modules.
 
-// First, since their macros are for all modules after them.
+// Declared first because it defines macros for the other modules.
 #[macro_use]
-mod failure;
-#[macro_use]
-mod output;
+mod util;
 
 pub mod cli;
-mod clock;
-pub mod command;
-mod conditions;
+mod config;
 mod control;
 mod daemon;
-#[cfg(test)]
-mod damaged;
 mod director;
 mod doctor;
-mod events;
-mod files;
 mod gossip;
-mod instance;
-mod journal;
 mod kernel;
-mod log;
-mod messages;
-mod metrics;
-mod names;
-mod observers;
-mod plan;
-mod priority;
-mod random;
+#[cfg(test)]
+mod malformed_input;
+mod observe;
 mod realserver;
-mod record;
-mod remembered;
-mod runtime;
-mod secret;
-mod setup;
-mod traffic;
-mod troubles;
-mod warnings;
+mod storage;

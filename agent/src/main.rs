@@ -4,8 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::FromArgMatches;
-use onemac::cli::{Cli, complete, matches};
-use onemac::command;
+use onemac::cli::{Cli, commands, complete, matches};
 
 fn main() -> ExitCode {
     complete::answer();
@@ -15,7 +14,7 @@ fn main() -> ExitCode {
     unsafe {
         let _ = nix::sys::signal::signal(nix::sys::signal::SIGPIPE, nix::sys::signal::SigHandler::SigDfl);
     }
-    let Err(failure) = command::execute(cli.command) else { return ExitCode::SUCCESS };
+    let Err(failure) = commands::execute(cli.command) else { return ExitCode::SUCCESS };
     failure.line().into_iter().for_each(say);
     ExitCode::from(failure.code())
 }

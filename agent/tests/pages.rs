@@ -152,7 +152,7 @@ fn documented_commands_parse() {
 /// Other programs read these keys.
 #[test]
 fn status_keys_are_documented() {
-    let source = fs::read_to_string(root().join("agent/src/messages.rs")).unwrap();
+    let source = fs::read_to_string(root().join("agent/src/control/messages.rs")).unwrap();
     let page = fs::read_to_string(root().join("docs/reference/status.md")).unwrap();
     let (_, shown) = source.split_once("\npub struct Status {").unwrap();
     let (shown, _) = shown.split_once("\npub struct BackendRequest {").unwrap();

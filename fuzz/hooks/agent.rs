@@ -19,7 +19,7 @@ use crate::gossip::peer_message::PeerMessage;
 use crate::gossip::probe::Probe;
 
 #[allow(dead_code, reason = "shared with the unit tests")]
-#[path = "../../agent/src/damaged/conversation.rs"]
+#[path = "../../agent/src/malformed_input/conversation.rs"]
 mod conversation;
 
 const TICK: Duration = Duration::from_millis(50);
@@ -84,7 +84,7 @@ pub fn recording(data: &[u8]) {
         fs::File::from(memfd_create("recording", MFdFlags::MFD_CLOEXEC).expect("memfd_create works"));
     file.write_all(data).expect("the input fits in memory");
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    let entries = crate::record::read(Path::new(&path)).expect("/proc is mounted");
+    let entries = crate::storage::recording::read(Path::new(&path)).expect("/proc is mounted");
     entries.map_while(Result::ok).for_each(drop);
 }
 

@@ -190,7 +190,7 @@ mod tests {
     /// Otherwise the benchmarks would silently count nothing after a message is reworded.
     #[test]
     fn agent_still_logs_the_messages_that_are_counted() {
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../agent/src/conditions/event.rs");
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../agent/src/observe/conditions/event.rs");
         let text = fs::read_to_string(source).unwrap();
         for [current, _] in [DEATH, LAPSE, STALL, NO_TRAFFIC, NO_REPLIES] {
             assert!(text.contains(current), "{source} no longer contains {current:?}");

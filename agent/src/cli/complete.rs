@@ -8,11 +8,11 @@ use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use clap_complete::env::{CompleteEnv, Shells};
 
 use super::{DEFAULT_DEFINITION, examples};
-use crate::conditions::Code;
+use crate::config::setup::read_definition;
+use crate::control::messages::Status;
 use crate::control::{DEFAULT_RUN_DIR, client};
-use crate::messages::Status;
-use crate::runtime::runtime;
-use crate::setup::read_definition;
+use crate::observe::conditions::Code;
+use crate::util::runtime::runtime;
 
 /// The variable by which the shell's script asks.
 const VARIABLE: &str = "ONEMAC_COMPLETE";

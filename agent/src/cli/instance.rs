@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Command};
 
-use crate::instance;
+use crate::config::instance;
 
 /// Parses the command line, and chooses the instance of this process. `defaults` are the definition and the run directory of the
 /// unnamed instance.

@@ -14,8 +14,8 @@ use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 
 use super::{GIVES_UP, socket_path};
-use crate::clock;
-use crate::failure::{Failure, Result};
+use crate::util::clock;
+use crate::util::error::{Failure, Result};
 
 /// Time limit for an answer; an agent that exceeds it is hung or stopped.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -81,7 +81,7 @@ async fn send(run_dir: &Path, request: Builder, body: Bytes) -> Result<Bytes> {
         _ => Failure::NoAgent(format!(
             "no agent is listening on {} ({e}); check `systemctl status {}`, or select another agent with --instance or --run-dir",
             path.display(),
-            crate::instance::names().unit
+            crate::config::instance::names().unit
         )),
     })?;
     let lost = |e: hyper::Error| failed!("the connection to the agent was lost: {e}");

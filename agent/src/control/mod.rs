@@ -3,6 +3,7 @@
 //! `curl --unix-socket /run/onemac/control.sock http://localhost/status` works as well as `onemac status`.
 
 pub mod client;
+pub mod messages;
 pub mod server;
 
 use std::path::{Path, PathBuf};

@@ -19,10 +19,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
 use super::GIVES_UP;
-use crate::clock;
-use crate::events::Events;
-use crate::failure::{Failure, Result};
-use crate::messages::{BackendRequest, CommandRequest, Done, Owner, Slices, Status};
+use crate::control::messages::{BackendRequest, CommandRequest, Done, Owner, Slices, Status};
+use crate::observe::events::Events;
+use crate::util::clock;
+use crate::util::error::{Failure, Result};
 
 /// Request to the loop.
 #[derive(Debug)]

@@ -7,8 +7,9 @@ use onemac_decisions::health::is_about_host;
 use tokio::sync::mpsc::Receiver;
 
 use super::context::Context;
-use crate::failure::{Failure, Result};
-use crate::{clock, random};
+use crate::util::clock;
+use crate::util::error::{Failure, Result};
+use crate::util::random;
 
 /// The thread and its results; none until the first definition with a check.
 #[derive(Default)]

@@ -12,8 +12,8 @@ use onemac_rules::ELSEWHERE_MAX;
 
 use super::conntrack_scan::{Clients, ConntrackScanner};
 use super::context::Context;
-use crate::failure::Result;
 use crate::gossip::peer_message::{ConnectionList, PeerMessage};
+use crate::util::error::Result;
 
 /// Limit of clients in one message, at most 20 bytes each, unless a single slice has more: small enough for a few fragments.
 const CLIENTS: usize = 500;

@@ -14,10 +14,10 @@ use onemac_rules::netlink::{Connection, Netfilter as Rules};
 use tokio::sync::mpsc;
 
 use super::context::Context;
-use crate::clock;
-use crate::failure::Result;
+use crate::config::setup;
 use crate::kernel::addresses;
-use crate::setup;
+use crate::util::clock;
+use crate::util::error::Result;
 
 /// Time from a move to the first scan, least time between two scans, and least pause as a multiple of the last scan. A scan costs
 /// as much as a listing of all the host's connections.
@@ -66,7 +66,7 @@ impl ConntrackScanner {
     pub fn new() -> Result<Self> {
         let (done, results) = mpsc::unbounded_channel();
         let (scans, inbox) = std::sync::mpsc::channel();
-        crate::runtime::thread("scanner", move || scan_all(&inbox, &done))?;
+        crate::util::runtime::thread("scanner", move || scan_all(&inbox, &done))?;
         let (due, rested, living) = (None, Time(0), None);
         Ok(ConntrackScanner { scans, results, due, rested, running: false, living, failed: false })
     }

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 
 use onemac_definition::{Definition, Host};
 
-use crate::log::Log;
-use crate::messages::{self, Program};
-use crate::secret::Secrets;
-use crate::setup;
-use crate::warnings::Warnings;
+use crate::config::secret::Secrets;
+use crate::config::setup;
+use crate::control::messages::{self, Program};
+use crate::observe::log::Log;
+use crate::observe::warnings::Warnings;
 
 /// The definition for which the kernel is set up, this host's entry in it, and the agent's surroundings.
 pub struct Context {

@@ -29,11 +29,11 @@ use super::real_servers::RealServers;
 use super::run_files::RunFiles;
 use super::signals::{End, Ends};
 use super::transports::Transports;
-use crate::clock;
-use crate::failure::Result;
 use crate::gossip::socket::{Datagram, Incoming};
 use crate::kernel::netfilter::Committed;
 use crate::kernel::{Kernel, PathState};
+use crate::util::clock;
+use crate::util::error::Result;
 
 /// Limit of datagrams handled in one step.
 const TURN: usize = 256;

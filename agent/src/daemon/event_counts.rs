@@ -6,8 +6,8 @@ use onemac_checks::Outcome as Tried;
 use onemac_core::node::{Change, Event};
 use onemac_core::time::Time;
 
-use crate::clock;
-use crate::messages::{Commits, Counters};
+use crate::control::messages::{Commits, Counters};
+use crate::util::clock;
 
 /// The counts, and the kernel's change that is under way.
 pub struct EventCounts {

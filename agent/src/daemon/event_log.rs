@@ -1,5 +1,5 @@
 //! Decides which of the core's events become operator events ([`Events`]), and suppresses repeats. All of them are logged.
-//! Their wording is in [`crate::conditions::event`].
+//! Their wording is in [`crate::observe::conditions::event`].
 
 use std::collections::BTreeSet;
 use std::mem::{Discriminant, discriminant};
@@ -8,9 +8,9 @@ use std::time::Duration;
 use onemac_core::node::{Event, HoldReason};
 use onemac_core::time::Time;
 
-use crate::conditions::Unhealthy;
-use crate::conditions::event::{describe, hold_text, slices_moved};
-use crate::events::{Events, Kind, Level, News};
+use crate::observe::conditions::Unhealthy;
+use crate::observe::conditions::event::{describe, hold_text, slices_moved};
+use crate::observe::events::{Events, Kind, Level, News};
 
 /// Time without a step after which a planned move counts as ended; its many steps are one event.
 const QUIET: Duration = Duration::from_secs(1);
@@ -196,7 +196,7 @@ fn service(event: &Event) -> Option<&String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::messages::UNTRIED;
+    use crate::control::messages::UNTRIED;
 
     fn told(log: &EventLog) -> Vec<(Kind, String, String)> {
         log.events.after(0).into_iter().map(|event| (event.kind, event.host, event.text)).collect()

@@ -13,8 +13,8 @@ use super::event_log::EventLog;
 use super::surroundings::Surroundings;
 use super::systemd::Systemd;
 use crate::kernel::Kernel;
-use crate::log::Losses;
-use crate::observers::Observers;
+use crate::observe::log::Losses;
+use crate::observe::observers::Observers;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 

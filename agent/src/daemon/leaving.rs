@@ -7,8 +7,8 @@ use onemac_core::report::HostState;
 use onemac_core::view::Cluster;
 use onemac_decisions::definitions::Definitions;
 
-use crate::conditions::Condition;
-use crate::messages::Problem;
+use crate::control::messages::Problem;
+use crate::observe::conditions::Condition;
 
 /// Warns if no host would serve after this one has left, with advice. None if another host would serve, or none does now.
 pub fn cost_of_leaving(definitions: &Definitions, status: &Status) -> Option<Problem> {

@@ -1,8 +1,6 @@
 //! The daemon: one loop that waits, feeds the agent, and carries out its decisions.
 
 mod announcements;
-mod applied;
-mod checkpoint;
 mod checks;
 mod connection_lists;
 mod conntrack_scan;
@@ -10,10 +8,8 @@ mod context;
 mod driver;
 mod event_counts;
 pub mod event_log;
-mod generation_file;
 mod housekeeping;
 mod leaving;
-pub mod memory;
 mod probes;
 mod protocol;
 mod real_servers;
@@ -42,12 +38,10 @@ use onemac_decisions::frames::Frames;
 use onemac_rules::Wanted;
 use tokio::sync::mpsc;
 
-use self::checkpoint::CheckpointFile;
 use self::checks::Checks;
 use self::connection_lists::Connections;
 use self::context::Context;
 use self::driver::{Driver, Ended, Inputs, NoticeSources, Requests};
-use self::generation_file::GenerationFile;
 use self::housekeeping::Housekeeping;
 use self::probes::Probes;
 use self::real_servers::RealServers;
@@ -55,12 +49,11 @@ pub use self::restart::close_inherited;
 use self::run_files::RunFiles;
 use self::signals::Signals;
 use self::transports::Transports;
-use crate::clock::{self, Alarm};
+use crate::config::secret::Secrets;
+use crate::config::setup;
 use crate::control::{server, socket_path};
 use crate::director::forwards::{Hosts, Neighbours};
 use crate::director::{ipvs, neighbours, saved::Saved};
-use crate::events::Events;
-use crate::failure::{Failure, Result};
 use crate::gossip::anti_entropy::{AntiEntropy, Identity};
 use crate::gossip::beacon::Beacon;
 use crate::gossip::socket::{GossipSocket, Incoming};
@@ -68,12 +61,16 @@ use crate::kernel::frame_watch;
 pub use crate::kernel::lock::Lock;
 use crate::kernel::netfilter::Committed;
 use crate::kernel::{Kernel, Leftover, PathState, conntrack};
-use crate::log::Log;
-use crate::random;
-use crate::record::{Entry, Recorder, RunHeader};
-use crate::secret::Secrets;
-use crate::setup;
-use crate::warnings::Warnings;
+use crate::observe::events::Events;
+use crate::observe::log::Log;
+use crate::observe::warnings::Warnings;
+use crate::storage::checkpoint::CheckpointFile;
+use crate::storage::generation_file::GenerationFile;
+use crate::storage::recording::{Entry, Recorder, RunHeader};
+use crate::util::clock::{self, Alarm};
+use crate::util::error::{Failure, Result};
+use crate::util::memory;
+use crate::util::random;
 
 /// Sockets, files and signals, and the state of the last agent: all that is there before the packet path.
 struct Endpoints {

@@ -3,8 +3,8 @@
 use onemac_core::node::{HostStatus, Node, Status};
 use onemac_core::report::SPEAKS;
 
-use crate::conditions::Condition;
-use crate::messages::{Problem, Protocol, Warning};
+use crate::control::messages::{Problem, Protocol, Warning};
+use crate::observe::conditions::Condition;
 
 /// Returns the protocols of this host and of the other living ones.
 pub fn protocol(me: &str, node: &Node, status: &Status) -> Protocol {

@@ -12,7 +12,7 @@ use onemac_rules::Forward;
 use tokio::sync::mpsc::{Receiver, UnboundedSender};
 
 use super::context::Context;
-use crate::clock;
+use crate::control::messages::BackendRequest;
 use crate::director::astray::Astray;
 use crate::director::changes::{self, Changes};
 use crate::director::command::BackendCommand;
@@ -23,11 +23,11 @@ use crate::director::saved::Saved;
 use crate::director::shares::{self, Others, Share};
 use crate::director::updates::{Instruction, Servers, Update};
 use crate::director::worker;
-use crate::events::Events;
-use crate::failure::{Failure, Result};
 use crate::gossip::peer_message::PeerMessage;
 use crate::kernel::Kernel;
-use crate::messages::BackendRequest;
+use crate::observe::events::Events;
+use crate::util::clock;
+use crate::util::error::{Failure, Result};
 
 /// Interval of sending all changes to one of the other hosts, each in turn, so that a host that has missed one gets it.
 const TELL: Duration = Duration::from_secs(1);

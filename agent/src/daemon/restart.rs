@@ -16,9 +16,9 @@ use socket2::{Domain, Protocol, SockRef};
 use tokio::task::JoinSet;
 
 use super::context::Context;
+use crate::control::messages::{VERSION, speaks_ours};
 use crate::control::server::Answer;
-use crate::failure::{Failure, Result};
-use crate::messages::{VERSION, speaks_ours};
+use crate::util::error::{Failure, Result};
 
 /// Time for which a restart waits for moves to end.
 const SETTLE: Duration = Duration::from_secs(3);

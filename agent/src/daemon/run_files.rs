@@ -10,13 +10,15 @@ use onemac_definition::Definition;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::checkpoint::{self, CheckpointFile};
 use super::context::Context;
-use super::generation_file::GenerationFile;
-use crate::failure::Result;
-use crate::record::{Entry, Recorder};
-use crate::remembered::Remembered;
-use crate::{clock, files, setup};
+use crate::config::setup;
+use crate::storage::checkpoint::{self, CheckpointFile};
+use crate::storage::files;
+use crate::storage::generation_file::GenerationFile;
+use crate::storage::kernel_objects::Remembered;
+use crate::storage::recording::{Entry, Recorder};
+use crate::util::clock;
+use crate::util::error::Result;
 
 /// The definition in force, in the form that `onemac check` reads.
 const IN_FORCE: &str = "definition.json";

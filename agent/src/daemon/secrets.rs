@@ -5,11 +5,11 @@ use std::collections::HashMap;
 use onemac_core::node::{HostStatus, Status};
 
 use super::context::Context;
-use crate::conditions::{Condition, RotationStage};
-use crate::failure::Result;
+use crate::config::secret::{SecretId, Secrets};
+use crate::control::messages::Problem;
 use crate::gossip::auth::PeerSecrets;
-use crate::messages::Problem;
-use crate::secret::{SecretId, Secrets};
+use crate::observe::conditions::{Condition, RotationStage};
+use crate::util::error::Result;
 
 /// Secrets that a living host uses and accepts.
 struct Peer<'a> {

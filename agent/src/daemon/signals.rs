@@ -5,7 +5,7 @@ use std::time::Duration;
 use onemac_core::time::Time;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::failure::Result;
+use crate::util::error::Result;
 
 /// Time within which two signals to end count as one: a supervisor and a process group often send the same signal twice.
 const SAME_SIGNAL: Duration = Duration::from_millis(500);

@@ -6,7 +6,7 @@ use onemac_core::slice_states::{ServiceSlices, SliceState as CoreState, SliceSta
 use onemac_definition::Definition;
 use onemac_rules::{MacAddr, Service, SliceState};
 
-use crate::setup;
+use crate::config::setup;
 
 /// Returns all services of a definition, with the slice states that the core wants. No packet can be relayed to a host with an
 /// unknown MAC address: such a slice is closed to all but its connections.

@@ -25,16 +25,16 @@ use super::probes::{Probes, answers};
 use super::real_servers::RealServers;
 use super::transports::Transports;
 use super::{protocol, secrets};
-use crate::conditions::{Unhealthy, codes, host_state};
+use crate::config::secret::SecretId;
+use crate::config::setup;
+use crate::control::messages::{
+    Counters, Host, Moving, Owner, Service, Slice, Slices, Staged, Standing, Status, View, Warning,
+};
 use crate::director::engine;
 use crate::director::updates::Servers;
 use crate::gossip::auth::PeerSecrets;
 use crate::kernel::{PathState, conntrack, xdp};
-use crate::messages::{
-    Counters, Host, Moving, Owner, Service, Slice, Slices, Staged, Standing, Status, View, Warning,
-};
-use crate::secret::SecretId;
-use crate::setup;
+use crate::observe::conditions::{Unhealthy, codes, host_state};
 
 pub struct Snapshot<'a> {
     pub now: Time,

@@ -10,11 +10,11 @@ use onemac_core::time::Time;
 
 use super::context::Context;
 use super::restart::ensure_has;
-use crate::conditions::LocalFault;
-use crate::conditions::codes::network::GOSSIP_ADDRESS_MISSING;
+use crate::control::messages::Warning;
 use crate::doctor::{self, Site};
 use crate::kernel::{Kernel, device_modes};
-use crate::messages::Warning;
+use crate::observe::conditions::LocalFault;
+use crate::observe::conditions::codes::network::GOSSIP_ADDRESS_MISSING;
 
 const INTERVAL: Duration = Duration::from_secs(60);
 /// Time before the first check, in which the other hosts start too.

@@ -18,7 +18,7 @@ use crate::gossip::peer_message::PeerMessage;
 use crate::gossip::socket::GossipSocket;
 use crate::kernel::PathState;
 use crate::kernel::frame_watch::FrameWatch;
-use crate::warnings::Warnings;
+use crate::observe::warnings::Warnings;
 
 /// Keys of the warnings about the second path for reports.
 const BEACON_WARNING: &str = "beacon";

@@ -8,7 +8,7 @@ use onemac_definition::{ServerAddress, Service};
 use serde::{Deserialize, Serialize};
 
 use super::pool::{self, Key, Server};
-use crate::failure::Result;
+use crate::util::error::Result;
 
 /// Maximum number of changes that are kept, so that they fit into a datagram: the definition is the place for many.
 const MAX: usize = 256;
@@ -243,8 +243,8 @@ pub fn parse(server: &str) -> Option<(ServerAddress, Option<u16>)> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
+    use crate::control::messages::BackendCommand;
     use crate::director::{example, updates::Servers};
-    use crate::messages::BackendCommand;
 
     impl Changes {
         /// Carries out a command while no server is known to be unhealthy.

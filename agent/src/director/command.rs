@@ -6,8 +6,8 @@ use onemac_definition::{Backends, Method, Quorum, ServerAddress, Service};
 use super::changes::{Change, Changes, parse};
 use super::pool::{self, Server};
 use super::updates::Servers;
-use crate::failure::{Failure, Result};
-pub use crate::messages::BackendCommand;
+pub use crate::control::messages::BackendCommand;
+use crate::util::error::{Failure, Result};
 
 impl Changes {
     /// Carries out an operator's command on this host; returns in words what was done, or why not. `told` has the
@@ -162,7 +162,7 @@ fn may_be_added(
 mod tests {
     use super::super::changes::tests::{service, weights};
     use super::*;
-    use crate::messages::{Backend, UNTRIED};
+    use crate::control::messages::{Backend, UNTRIED};
 
     #[test]
     fn a_server_goes_by_the_name_that_the_list_has() {

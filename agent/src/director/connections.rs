@@ -12,7 +12,7 @@ use super::astray::{Slots, as_connection};
 use super::forwards;
 use super::ipvs::Carried;
 use super::pool::{self, Key, Server};
-use crate::messages::Traffic;
+use crate::control::messages::Traffic;
 
 /// Connections and traffic, by server.
 #[derive(Default)]
@@ -33,7 +33,7 @@ pub fn sent(
     forwarded: &[Forward],
 ) -> Result<BTreeMap<Key, Traffic>, Error> {
     let mut traffic = BTreeMap::new();
-    for (name, id, sent) in crate::instance::rules()?.sent(forwarded)? {
+    for (name, id, sent) in crate::config::instance::rules()?.sent(forwarded)? {
         let servers =
             services.iter().filter(|(service, _)| service.name == name).flat_map(|(_, servers)| servers);
         let mut servers = servers.filter(|server| forwards::number(server.address, server.port) == id);
@@ -54,7 +54,7 @@ pub fn count(
 ) -> Result<Counted, Error> {
     let (mut full_percent, mut astray) = (0, Vec::new());
     let mut connections: BTreeMap<Key, u32> = BTreeMap::new();
-    let mut rules = crate::instance::rules()?;
+    let mut rules = crate::config::instance::rules()?;
     let with = |method| {
         let has = move |(service, _): &&(Service, Vec<Server>)| {
             service.backends.as_ref().is_some_and(|backends| backends.method == method)
@@ -162,7 +162,7 @@ pub fn leave_ill_servers(
         }));
     }
     if !lost.is_empty() {
-        crate::instance::rules()?.let_go(vips, &lost)?;
+        crate::config::instance::rules()?.let_go(vips, &lost)?;
     }
     Ok(())
 }

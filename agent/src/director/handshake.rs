@@ -21,7 +21,7 @@ use super::pool::Key;
 use super::segment::{self, ETHERNET, Segment, is_ipv4};
 use crate::kernel::addresses::socket_for;
 use crate::kernel::packet::PacketSocket;
-use crate::random;
+use crate::util::random;
 
 /// Bytes of a socket's buffer that a small frame takes at most, with the kernel's book-keeping.
 const ROOM_FOR_ONE: usize = 4096;

@@ -18,13 +18,13 @@ use super::neighbours;
 use super::synchronisation::Synchronisation;
 use super::timeouts::Kept;
 use super::virtual_services::VirtualService;
-use crate::conditions::LocalFault;
-use crate::conditions::codes::service as codes;
-use crate::failure::{Failure, Result};
+use crate::control::messages::Traffic;
 use crate::kernel::sysctl;
-use crate::messages::Traffic;
-use crate::remembered::{Remembered, make_directory};
-use crate::warnings::Warnings;
+use crate::observe::conditions::LocalFault;
+use crate::observe::conditions::codes::service as codes;
+use crate::observe::warnings::Warnings;
+use crate::storage::kernel_objects::{Remembered, make_directory};
+use crate::util::error::{Failure, Result};
 
 /// Fill levels at which an operator is told that the maps of connections fill up, and at which that is over, in per cent.
 const FULL_PERCENT: u64 = 80;

@@ -22,8 +22,8 @@ use super::saved::Saved;
 use super::server_health::{ServerHealth, in_tens, warmth};
 use super::updates::{HealthChange, Servers};
 use super::virtual_services::{self, VirtualService};
-use crate::conditions::Unhealthy;
-use crate::messages::{Backend, ClusterShare, UNTRIED};
+use crate::control::messages::{Backend, ClusterShare, UNTRIED};
+use crate::observe::conditions::Unhealthy;
 
 /// Minimum time for which a server that a reload removes is kept: connections are counted by then.
 const FORMER: Duration = Duration::from_secs(60);

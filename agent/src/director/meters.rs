@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use onemac_core::time::Time;
 
 use super::pool::Key;
-use crate::messages::Traffic;
+use crate::control::messages::Traffic;
 
 /// Traffic of one server, or of all servers of a service.
 #[derive(Clone, Copy, Debug, Default)]

@@ -18,9 +18,9 @@ use rtnetlink::Handle;
 
 use super::forwards::Neighbours;
 use super::pool;
-use crate::failure::Result;
 use crate::kernel::addresses;
 use crate::kernel::rtnl::{self, attribute};
+use crate::util::error::Result;
 
 /// Port of the discard service.
 const DISCARD: u16 = 9;

@@ -13,7 +13,7 @@ use super::changes::Changes;
 use super::forwards::{self, Hosts, Neighbours};
 use super::pool::{self, Key};
 use super::virtual_services::{self, VirtualService};
-use crate::files::{self, boot};
+use crate::storage::files::{self, boot};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Saved {

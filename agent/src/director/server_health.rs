@@ -10,7 +10,7 @@ use super::as_client;
 use super::forwards::Hosts;
 use super::neighbours::Heard;
 use super::pool::{Server, WARM};
-use crate::messages::{HELD_OUT, UNTRIED};
+use crate::control::messages::{HELD_OUT, UNTRIED};
 
 /// Time for which a server must be unhealthy before that is reported.
 const TOLD: Duration = Duration::from_secs(2);

@@ -7,7 +7,7 @@ use onemac_core::time::Time;
 use serde::{Deserialize, Serialize};
 
 use super::updates::Servers;
-use crate::messages::{Backend, ClusterShare, Traffic};
+use crate::control::messages::{Backend, ClusterShare, Traffic};
 
 /// Interval at which each director tells its part, and time for which that counts.
 pub const INTERVAL: Duration = Duration::from_secs(2);

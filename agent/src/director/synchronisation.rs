@@ -12,8 +12,8 @@ use onemac_ipvs::Ipvs;
 use onemac_ipvs::table::{SyncDaemon, SyncRole};
 use serde::{Deserialize, Serialize};
 
-use crate::failure::{Failure, Result};
-use crate::remembered::Remembered;
+use crate::storage::kernel_objects::Remembered;
+use crate::util::error::{Failure, Result};
 
 /// Two numbers: by default a connection is told of at its third packet, and then at each fiftieth, so that a slow one would be
 /// forgotten. With zeros that is when it is established, and whenever the time in `sync_refresh_period` is over.

@@ -11,8 +11,8 @@ use onemac_ipvs::Ipvs;
 use onemac_ipvs::table::Timeouts;
 use serde::{Deserialize, Serialize};
 
-use crate::failure::{Failure, Result};
-use crate::remembered::Remembered;
+use crate::storage::kernel_objects::Remembered;
+use crate::util::error::{Failure, Result};
 
 /// Timeouts before and after this agent's change.
 #[derive(Clone, Copy, Serialize, Deserialize)]

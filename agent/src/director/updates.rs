@@ -9,9 +9,9 @@ use super::astray::Astray;
 use super::changes::Changes;
 use super::forwards::Hosts;
 use super::pool::{self, Server};
-use crate::conditions::Unhealthy;
-use crate::events::{self, Kind, Level};
-use crate::messages::{Backend, Traffic};
+use crate::control::messages::{Backend, Traffic};
+use crate::observe::conditions::Unhealthy;
+use crate::observe::events::{self, Kind, Level};
 
 /// A message to the thread.
 pub enum Instruction {

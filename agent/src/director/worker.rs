@@ -24,9 +24,10 @@ use super::pool::{self, Key, check_of};
 use super::saved::Saved;
 use super::updates::{HealthChange, Instruction, Update};
 use super::{as_client, changes, connections, forwards};
-use crate::clock;
-use crate::failure::Result;
-use crate::{random, setup};
+use crate::config::setup;
+use crate::util::clock;
+use crate::util::error::Result;
+use crate::util::random;
 
 /// Interval at which time counts: for servers that warm up, and for MAC addresses that are still unknown.
 const TICK: Duration = Duration::from_millis(200);
@@ -81,7 +82,7 @@ pub fn start(
     tell: Box<dyn Fn(Vec<Forward>) + Send>,
     table: Table,
 ) -> Result<(UnboundedSender<Instruction>, Receiver<Update>)> {
-    let runtime = crate::runtime::runtime()?;
+    let runtime = crate::util::runtime::runtime()?;
     let seed = u64::from_le_bytes(random::bytes()?);
     let (runner, outcomes) = Runner::start(Vec::new(), seed, clock::now)
         .map_err(cannot!("start the real server health checks"))?;
@@ -117,7 +118,7 @@ pub fn start(
         }
         runtime.block_on(worker.serve(ordered, outcomes, updates));
     };
-    crate::runtime::thread("director", serve)?;
+    crate::util::runtime::thread("director", serve)?;
     Ok((instructions, told))
 }
 
@@ -319,7 +320,7 @@ impl Worker {
         let (connections, clients) = astray.kept(persistence);
         tokio::task::spawn_blocking(move || {
             let keep = || {
-                let mut rules = crate::instance::rules()?;
+                let mut rules = crate::config::instance::rules()?;
                 rules.keep_connections(&forward, &connections)?;
                 rules.keep_clients(&forward, &clients)
             };

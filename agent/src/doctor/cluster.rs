@@ -1,8 +1,8 @@
 //! Findings from the agent's own status: itself, the other hosts, its warnings.
 
 use super::Report;
-use crate::messages::{Status, version_text};
-use crate::troubles::troubles;
+use crate::control::messages::{Status, version_text};
+use crate::observe::summary::troubles;
 
 pub fn check(report: &mut Report, status: &Status) {
     let program = &status.program;

@@ -9,15 +9,15 @@ use onemac_ipvs::Ipvs;
 
 use super::site::Site;
 use super::{Report, firewall, machine};
+use crate::config::instance::names;
+use crate::config::secret::Secrets;
+use crate::config::setup;
+use crate::control::messages::Status;
 use crate::director::engine;
-use crate::instance::names;
 use crate::kernel::inside::{self, Outside};
 use crate::kernel::link::{Links, ServiceDevice};
 use crate::kernel::{IPV6_MTU, conflict, device_modes, ethtool, other_holder, sysctl, trial};
-use crate::messages::Status;
-use crate::secret::Secrets;
-use crate::setup;
-use crate::warnings::Warnings;
+use crate::observe::warnings::Warnings;
 
 /// Checks the definition that the running agent was started with.
 pub async fn of_agent(report: &mut Report, status: &Status) {

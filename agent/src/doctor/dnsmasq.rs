@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use super::process::Owner;
-use crate::instance::names;
-use crate::messages::Warning;
+use crate::config::instance::names;
+use crate::control::messages::Warning;
 
 /// Programs that are or contain dnsmasq, and the files that they read unless told otherwise.
 const PROGRAMS: [(&str, &[&str]); 2] =

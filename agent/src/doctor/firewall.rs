@@ -12,9 +12,9 @@ use tokio::task::spawn_blocking;
 
 use super::site::Site;
 use super::{Report, listeners};
-use crate::failure::Failure;
+use crate::config::setup;
 use crate::kernel::link::{Links, ServiceDevice};
-use crate::setup;
+use crate::util::error::Failure;
 
 /// A client whom no rule knows, of either IP version (RFC 5737 and 3849).
 const CLIENT: (Ipv4Addr, Ipv6Addr) =

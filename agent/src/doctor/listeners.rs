@@ -12,9 +12,9 @@ use onemac_definition::{Definition, Host, Mode, Protocol};
 
 use super::dnsmasq;
 use super::process::{self, Owner};
+use crate::config::setup;
+use crate::control::messages::Warning;
 use crate::kernel::sysctl;
-use crate::messages::Warning;
-use crate::setup;
 
 /// UDP ports whose clients expect no answer or use broadcast: DHCP, NetBIOS, SNMP traps, syslog, flows, metrics.
 const ONE_WAY: [u16; 9] = [67, 68, 137, 138, 162, 514, 2055, 6343, 8125];

@@ -6,13 +6,13 @@ use nix::libc;
 use nix::sys::utsname::uname;
 
 use super::Report;
-use crate::daemon::memory;
+use crate::config::secret::Secrets;
+use crate::config::setup;
+use crate::control::messages::Status;
 use crate::kernel::conntrack;
 use crate::kernel::trial::{self, Trial};
-use crate::messages::Status;
-use crate::priority;
-use crate::secret::Secrets;
-use crate::setup;
+use crate::util::memory;
+use crate::util::priority;
 
 /// Oldest kernel with rules for packets that leave a device (netdev egress).
 const OLDEST: (u32, u32) = (5, 16);

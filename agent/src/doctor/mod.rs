@@ -20,12 +20,12 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 pub use self::site::Site;
+use crate::config::instance::names;
+use crate::config::setup;
 use crate::control::client;
-use crate::failure::{Failure, Result};
-use crate::instance::names;
+use crate::control::messages::{Status, Warning};
 use crate::kernel::link::{Links, ServiceDevice};
-use crate::messages::{Status, Warning};
-use crate::setup;
+use crate::util::error::{Failure, Result};
 
 /// Result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

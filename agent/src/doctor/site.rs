@@ -4,7 +4,7 @@ use std::path::Path;
 
 use onemac_definition::{Definition, Host};
 
-use crate::messages::Status;
+use crate::control::messages::Status;
 
 /// Host of a definition, which this machine is to be.
 pub struct Site<'a> {

@@ -21,7 +21,7 @@ use std::net::SocketAddr;
 use onemac_decisions::message::AUTHENTICATION;
 
 use super::{Mac, is_authentic};
-use crate::secret::{Key, SecretId};
+use crate::config::secret::{Key, SecretId};
 
 /// Length of the header before the body, in bytes.
 pub const HEADER: usize = AUTHENTICATION;

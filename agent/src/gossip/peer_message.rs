@@ -8,10 +8,10 @@ use onemac_core::slices::SliceSet;
 use serde::{Deserialize, Serialize};
 
 use super::sealed::Sealed;
+use crate::control::messages::{AdminCommand, VERSION};
 use crate::director::astray::Astray;
 use crate::director::changes::Changes;
 use crate::director::shares::Share;
-use crate::messages::{AdminCommand, VERSION};
 
 /// Connections that live on the sender of this list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -16,7 +16,7 @@ use pnet::packet::util::checksum;
 use serde::{Deserialize, Serialize};
 
 use super::{Mac, is_authentic, mac};
-use crate::secret::Key;
+use crate::config::secret::Key;
 
 const UDP: usize = 8;
 const IPPROTO_UDP: u8 = 17;
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     const ETHERNET: usize = 14;
-    use crate::secret::SecretId;
+    use crate::config::secret::SecretId;
 
     fn key(n: u8) -> Key {
         Key { id: SecretId([n; 4]), gossip: [n; 32] }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use onemac_core::report::HostState;
 use onemac_core::time::Time;
 
-use crate::secret::Secrets;
+use crate::config::secret::Secrets;
 use onemac_decisions::exchange::{Exchange, Via};
 use onemac_decisions::message::Message;
 

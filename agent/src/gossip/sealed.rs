@@ -22,7 +22,7 @@ pub struct Sealed {
 impl Sealed {
     /// Encrypts a message; `None` if OpenSSL or the system's random numbers fail.
     pub fn new(message: &PeerMessage, secret: &[u8; 32]) -> Option<Self> {
-        let (nonce, mut tag): ([u8; 12], _) = (crate::random::bytes().ok()?, [0; 16]);
+        let (nonce, mut tag): ([u8; 12], _) = (crate::util::random::bytes().ok()?, [0; 16]);
         let ciphertext =
             encrypt_aead(Cipher::aes_256_gcm(), &key(secret), Some(&nonce), &[], &message.encode(), &mut tag)
                 .ok()?;
@@ -45,7 +45,7 @@ fn key(secret: &[u8; 32]) -> [u8; 32] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::messages::AdminCommand;
+    use crate::control::messages::AdminCommand;
 
     #[test]
     fn only_the_same_secret_decrypts_an_unmodified_message() {

@@ -17,8 +17,8 @@ use tokio::sync::mpsc;
 
 use super::auth::{Authenticator, Kind, PeerSecrets, Verified};
 use super::peer_message::PeerMessage;
-use crate::clock;
-use crate::secret::Key;
+use crate::config::secret::Key;
+use crate::util::clock;
 
 /// Size of the largest datagram over IPv4, in bytes.
 pub const DATAGRAM_MAX: usize = 65_507;

@@ -15,7 +15,7 @@ use onemac_rules::{MacAddr, Wanted};
 use super::discovery::{announcement, answer, question, with_router_flag};
 use super::packet::PacketSocket;
 use super::packet_filter::{ADVERTISEMENT, arp_or_icmpv6};
-use crate::failure::{Failure, Result};
+use crate::util::error::{Failure, Result};
 
 /// Probes for each address, and wait for answers to each. An answer takes a fraction of a millisecond on a wire; one probe may be
 /// lost.

@@ -7,9 +7,9 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use crate::failure::Result;
-use crate::messages::Conntrack;
-use crate::warnings::Warnings;
+use crate::control::messages::Conntrack;
+use crate::observe::warnings::Warnings;
+use crate::util::error::Result;
 
 const EVERY: Duration = Duration::from_secs(1);
 /// Interval of reading the boot file, in checks of the table, and limit of what is read, in bytes.
@@ -56,7 +56,7 @@ pub fn watch(warnings: Warnings) -> Result<()> {
             thread::sleep(EVERY);
         }
     };
-    crate::runtime::thread("conntrack", checks).map(drop)
+    crate::util::runtime::thread("conntrack", checks).map(drop)
 }
 
 /// Reads an ordinary file up to the limit; never waits for the other end of a pipe.

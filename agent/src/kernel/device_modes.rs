@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use super::ethtool;
-use crate::messages::Warning;
+use crate::control::messages::Warning;
 
 /// Directory in which the kernel lists the devices.
 const DEVICES: &str = "/sys/class/net";

@@ -19,9 +19,9 @@ use tokio::sync::{mpsc, watch};
 use super::PathState;
 use super::packet::PacketSocket;
 use super::packet_filter::{is, load, take};
-use crate::clock;
-use crate::failure::Result;
-use crate::warnings::Warnings;
+use crate::observe::warnings::Warnings;
+use crate::util::clock;
+use crate::util::error::Result;
 
 /// Key of the warning that the thread cannot receive frames.
 const WARNING: &str = "frames";
@@ -74,7 +74,7 @@ pub fn open(
     let last = Arc::new(AtomicU64::new(0));
     let (tell, frames) = mpsc::channel(1);
     let listener = Listener { path, heartbeat, last: Arc::clone(&last), tell, warnings: warnings.clone() };
-    let listener = crate::runtime::thread("frame-watch", move || listener.listen())?;
+    let listener = crate::util::runtime::thread("frame-watch", move || listener.listen())?;
     Ok((FrameWatch { heartbeat, last, due: Time::default(), listener }, frames))
 }
 

@@ -11,7 +11,7 @@ use onemac_rules::MacAddr;
 
 use super::link::Links;
 use super::rtnl;
-use crate::failure::Result;
+use crate::util::error::Result;
 
 impl Links {
     /// Returns the names of the guests' devices on this one. The kernel does not list those in other namespaces, but the device

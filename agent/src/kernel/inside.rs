@@ -29,9 +29,9 @@ use super::netfilter::Netfilter;
 use super::reverse_path::{self, ReturnRoute, ReversePath};
 use super::rtnl::{self, attribute};
 use super::way_back::{WayBack, Ways, either};
-use crate::failure::Result;
-use crate::instance::names;
-use crate::warnings::Warnings;
+use crate::config::instance::names;
+use crate::observe::warnings::Warnings;
+use crate::util::error::Result;
 
 /// Wait for further notifications after the first one.
 const GATHER: Duration = Duration::from_millis(20);

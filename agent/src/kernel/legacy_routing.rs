@@ -18,8 +18,8 @@ use super::link::Links;
 use super::lock::Lock;
 use super::routes::LOCAL_TABLE;
 use super::rtnl::{self, attribute, family, netlink_failure};
-use crate::failure::Result;
-use crate::instance::names;
+use crate::config::instance::names;
+use crate::util::error::Result;
 
 /// The routing table of 0.2.0 for packets to other hosts.
 pub const TABLE: u32 = 7947;

@@ -25,8 +25,8 @@ use tokio::runtime;
 
 use super::host_addresses::HostAddress;
 use super::rtnl::{self, attribute, errno, host_prefix, netlink_failure};
-use crate::failure::{Failure, Result};
-use crate::instance::{names, whose};
+use crate::config::instance::{names, whose};
+use crate::util::error::{Failure, Result};
 
 /// Lifetime without an end (RFC 4861, 4.6.2).
 const FOREVER: u32 = u32::MAX;
@@ -154,9 +154,9 @@ impl Links {
     /// Starts a thread with a runtime of its own. The kernel executes a request about devices while it is sent, under a lock that
     /// others may hold for seconds; the agent's loop must not wait for that.
     pub fn open() -> Result<Self> {
-        let own = crate::runtime::runtime()?;
+        let own = crate::util::runtime::runtime()?;
         let runtime = own.handle().clone();
-        crate::runtime::thread("devices", move || own.block_on(std::future::pending()))?;
+        crate::util::runtime::thread("devices", move || own.block_on(std::future::pending()))?;
         let _inside = runtime.enter();
         Ok(Links { handle: rtnl::connect()?.into(), lists: Default::default(), runtime: runtime.clone() })
     }

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::failure::{Failure, Result};
-use crate::instance::names;
+use crate::config::instance::names;
+use crate::util::error::{Failure, Result};
 
 /// Directory of the locks. Only root can create anything in its parent, so no other user can create it first.
 const DIRECTORY: &str = "/run/onemac-lock";

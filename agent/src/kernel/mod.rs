@@ -56,9 +56,9 @@ pub use self::packet_path::{IPV6_MTU, PathState};
 use self::reverse_path::ReversePath;
 pub use self::rtnl::host_prefix;
 use self::way_back::WayBack;
-use crate::failure::{Failure, Result};
-use crate::instance::{has_others, names};
-use crate::warnings::Warnings;
+use crate::config::instance::{has_others, names};
+use crate::observe::warnings::Warnings;
+use crate::util::error::{Failure, Result};
 
 /// Devices, rules and settings that an agent has made in the kernel.
 pub struct Kernel {

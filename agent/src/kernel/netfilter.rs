@@ -25,9 +25,9 @@ use self::thread_state::State;
 use self::watch::Watch;
 use super::gate::Gate;
 use super::xdp::Sieve;
-use crate::failure::{Failure, Result};
-use crate::instance;
-use crate::warnings::Warnings;
+use crate::config::instance;
+use crate::observe::warnings::Warnings;
+use crate::util::error::{Failure, Result};
 
 /// A handle on the thread. Dropping it ends the thread and leaves the rules.
 pub struct Netfilter {
@@ -132,7 +132,7 @@ impl Netfilter {
         let (requests, inbox) = mpsc::channel();
         let (done, installed) = oneshot::channel();
         let to_itself = requests.clone();
-        crate::runtime::thread("netfilter", move || {
+        crate::util::runtime::thread("netfilter", move || {
             let (mut state, leftover) = match State::open(wanted, take_over, shared, sieve, to_itself.clone())
             {
                 Ok(opened) => opened,

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::host_addresses::HostAddress;
-use crate::warnings::Warnings;
+use crate::observe::warnings::Warnings;
 
 const KEY: &str = "router off";
 

@@ -26,11 +26,11 @@ use super::membership::Membership;
 use super::open_settings::OpenSettings;
 use super::routes::{self, Route};
 use super::{Kernel, not_routed, sysctl};
+use crate::config::instance::names;
+use crate::control::messages::Problem;
 use crate::director::neighbours;
-use crate::events::{Kind, News};
-use crate::failure::Result;
-use crate::instance::names;
-use crate::messages::Problem;
+use crate::observe::events::{Kind, News};
+use crate::util::error::Result;
 
 /// Interval of full checks. They are needed besides the notifications: the kernel sends none for changed settings, and some may
 /// be lost.

@@ -13,7 +13,7 @@ use rtnetlink::Handle;
 
 use super::rtnl::{self, attribute};
 use super::sysctl;
-use crate::warnings::Warnings;
+use crate::observe::warnings::Warnings;
 
 /// Key of the warning about the reverse-path check.
 const KEY: &str = "rp_filter";

@@ -20,8 +20,8 @@ use rtnetlink::packet_core::NLM_F_CREATE;
 
 use super::link::{Links, ServiceDevice};
 use super::rtnl::{self, attribute, family, netlink_failure};
-use crate::failure::Result;
-use crate::instance::names;
+use crate::config::instance::names;
+use crate::util::error::Result;
 
 const _: () = assert!(HERE == onemac_checks::HERE && CHECKS_GROUP == onemac_checks::GROUP);
 

@@ -9,7 +9,7 @@ use nix::errno::Errno;
 use onemac_rules::MacAddr;
 use rtnetlink::{Handle, RouteMessageBuilder};
 
-use crate::failure::{Failure, Result};
+use crate::util::error::{Failure, Result};
 
 /// Protocol of our routes and rules. systemd-networkd removes those of any other whenever it starts.
 pub const OURS: RouteProtocol = RouteProtocol::Kernel;

@@ -10,10 +10,11 @@ use onemac_rules::sysctl::Sysctl;
 use serde::{Deserialize, Serialize};
 
 use super::lock::{Lock, common_file};
-use crate::failure::Result;
-use crate::files::Origin;
-use crate::warnings::Warnings;
-use crate::{files, instance};
+use crate::config::instance;
+use crate::observe::warnings::Warnings;
+use crate::storage::files;
+use crate::storage::files::Origin;
+use crate::util::error::Result;
 
 /// Former values of the settings that outlive the agent. Kept in the run directory, so that `onemac clean` can restore them after
 /// an agent was killed.

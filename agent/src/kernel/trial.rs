@@ -10,8 +10,8 @@ use onemac_rules::Wanted;
 use rtnetlink::{LinkUnspec, LinkVeth};
 
 use super::{Kernel, sysctl};
-use crate::failure::Failure;
-use crate::warnings::Warnings;
+use crate::observe::warnings::Warnings;
+use crate::util::error::Failure;
 
 /// Result of a trial.
 pub enum Trial {
@@ -36,7 +36,7 @@ pub fn run(wanted: Wanted, hosts: Vec<IpAddr>) -> Trial {
 }
 
 fn within(wanted: Wanted, hosts: &[IpAddr]) -> Trial {
-    let runtime = match crate::runtime::runtime() {
+    let runtime = match crate::util::runtime::runtime() {
         Ok(runtime) => runtime,
         Err(error) => return Trial::NotTried(error.to_string()),
     };

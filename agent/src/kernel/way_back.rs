@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use onemac_core::sight::{IpVersion, PerVersion};
 use parking_lot::Mutex;
 
-use crate::warnings::Warnings;
+use crate::observe::warnings::Warnings;
 
 /// Routes and addresses for answers to clients of one IP version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -15,7 +15,7 @@ use onemac_xdp::{Program, Reject, is_ours};
 use parking_lot::Mutex;
 
 use super::link::{Device, Links};
-use crate::warnings::Warnings;
+use crate::observe::warnings::Warnings;
 
 /// Key of the warnings about the program.
 const XDP: &str = "xdp";

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use super::plan::{LOOPBACK, Plan, Step};
 use super::record::Record;
-use crate::failure::Result;
-use crate::files::Origin;
 use crate::kernel::link::Links;
 use crate::kernel::sysctl;
-use crate::remembered::make_directory;
-use crate::warnings::Warnings;
+use crate::observe::warnings::Warnings;
+use crate::storage::files::Origin;
+use crate::storage::kernel_objects::make_directory;
+use crate::util::error::Result;
 
 const FILE: &str = "steps.json";
 
@@ -42,7 +42,7 @@ pub async fn apply(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<Str
 
 async fn carry_out(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<String>> {
     let links = Links::open()?;
-    if let Some(device) = crate::instance::devices().first() {
+    if let Some(device) = crate::config::instance::devices().first() {
         return Err(failed!(
             "interface {device} exists, so an onemac agent is running or has run on this machine; cluster hosts do not \
              need `onemac realserver` (use `onemac clean` to remove what a crashed agent left behind)"

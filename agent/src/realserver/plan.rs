@@ -10,9 +10,9 @@ use onemac_definition::{
 use onemac_rules::sysctl::Sysctl;
 use serde::{Deserialize, Serialize};
 
-use crate::failure::Result;
+use crate::config::setup;
 use crate::kernel::host_prefix;
-use crate::setup;
+use crate::util::error::Result;
 
 /// The routing table for answers that must pass the director, and the priority of the rules that lead there: before the
 /// main table's 32766.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::plan::Step;
-use crate::remembered::Remembered;
+use crate::storage::kernel_objects::Remembered;
 
 /// The steps of each service.
 pub type Record = Remembered<BTreeMap<String, Vec<Step>>>;

@@ -12,9 +12,9 @@ use nix::errno::Errno;
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 
 use super::plan::{Kind, Step, TABLE, Transport};
-use crate::failure::{Failure, Result};
 use crate::kernel::link::Links;
 use crate::kernel::rtnl::{self, OURS, errno, family, host_prefix, netlink_failure};
+use crate::util::error::{Failure, Result};
 
 impl Links {
     /// Whether a step is done already.

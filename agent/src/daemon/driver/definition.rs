@@ -9,12 +9,14 @@ use onemac_decisions::refusal::Refusal;
 use onemac_definition::Definition;
 
 use super::Driver;
-use crate::daemon::{applied, restart, run_files, secrets};
-use crate::failure::{Failure, Result};
+use crate::config::secret::Secrets;
+use crate::config::setup;
+use crate::control::messages::Warning;
+use crate::daemon::{restart, run_files, secrets};
 use crate::kernel::{PathState, addresses};
-use crate::messages::Warning;
-use crate::secret::Secrets;
-use crate::{clock, setup};
+use crate::storage::applied;
+use crate::util::clock;
+use crate::util::error::{Failure, Result};
 
 /// Time limit for finishing the recording, and for the log, before a restart.
 const LAST_WORDS: Duration = Duration::from_millis(50);

@@ -5,13 +5,13 @@ use futures_util::{FutureExt, Stream, StreamExt};
 use tokio::signal::unix::Signal;
 use tokio::sync::{mpsc, watch};
 
-use crate::clock::Alarm;
 use crate::control::server::Question;
 use crate::daemon::signals::Signals;
-use crate::failure::Failure;
 use crate::gossip::socket::{Datagram, Incoming};
 use crate::kernel::PathState;
 use crate::kernel::netfilter::Committed;
+use crate::util::clock::Alarm;
+use crate::util::error::Failure;
 
 /// Events that can wake the loop.
 pub struct Inputs {

@@ -5,9 +5,9 @@ use onemac_core::report::HostState;
 use onemac_decisions::agent::Output;
 
 use super::Driver;
-use crate::clock;
 use crate::daemon::{run_files, slice_states};
 use crate::gossip::peer_message::PeerMessage;
+use crate::util::clock;
 
 impl Driver {
     /// Ends a step.

@@ -6,14 +6,14 @@ use onemac_decisions::agent::Asker;
 use onemac_decisions::refusal::Said;
 
 use super::Driver;
-use crate::clock;
+use crate::control::messages::CommandRequest;
 use crate::control::server::{Answer, Question};
 use crate::daemon::leaving::cost_of_leaving;
 use crate::daemon::restart::{self, Restart};
 use crate::daemon::status::Snapshot;
 use crate::gossip::peer_message::PeerMessage;
 use crate::gossip::sealed::{self, Sealed};
-use crate::messages::CommandRequest;
+use crate::util::clock;
 
 /// Least protocol of hosts that can read the directors' messages about real servers.
 const SPEAKS_OF_SERVERS: u8 = 8;

@@ -31,11 +31,11 @@ use self::seen::Seen;
 use self::sockets::{Own, Sockets};
 use self::tap::Tap;
 use super::context::Context;
+use crate::config::setup;
 use crate::gossip::probe::{self, Probe};
 use crate::kernel::netfilter::{Netfilter, Traces};
 use crate::kernel::packet::PacketSocket;
 use crate::kernel::{Kernel, PathState};
-use crate::setup;
 
 /// Interval of reading the probes that have come.
 const TURN: Duration = Duration::from_millis(200);

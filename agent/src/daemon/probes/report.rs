@@ -8,8 +8,8 @@ use onemac_core::time::Time;
 
 use super::Probes;
 use super::seen::Loss;
-use crate::messages::{Problem, Sees};
-use crate::warnings::Warnings;
+use crate::control::messages::{Problem, Sees};
+use crate::observe::warnings::Warnings;
 
 /// Key of the warning about packets that get lost now and then.
 const LOSS: &str = "loss";

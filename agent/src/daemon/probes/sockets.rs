@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 
 use super::version_of;
+use crate::config::secret::Key;
 use crate::gossip::probe::Probe;
 use crate::kernel::addresses;
-use crate::secret::Key;
-use crate::warnings::Warnings;
+use crate::observe::warnings::Warnings;
 
 /// Key of the warning that a socket cannot be opened.
 const WARNING: &str = "probes";
@@ -130,7 +130,7 @@ impl Own {
         let (found, subnets, device) =
             (Arc::clone(&self.found), Arc::clone(&self.subnets), device.to_owned());
         tokio::task::spawn_blocking(move || {
-            let present = subnets_of([&device, &crate::instance::names().shared]);
+            let present = subnets_of([&device, &crate::config::instance::names().shared]);
             *subnets.lock() = present;
             let read = std::fs::read_to_string(format!("/sys/class/net/{device}/mtu")).ok();
             let (v4, mut v6): (Vec<_>, Vec<_>) = addresses::of(Some(&device)).partition(IpAddr::is_ipv4);

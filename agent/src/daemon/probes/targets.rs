@@ -35,7 +35,7 @@ impl Neighbours {
         tokio::task::spawn_blocking(move || {
             let table = std::fs::read_to_string("/proc/net/arp").unwrap_or_default();
             // Clients of the VIPs are neighbours on the interface that has the VIPs.
-            *entries.lock() = parse(&table, [&interface, &crate::instance::names().shared]);
+            *entries.lock() = parse(&table, [&interface, &crate::config::instance::names().shared]);
         });
     }
 

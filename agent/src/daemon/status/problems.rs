@@ -1,4 +1,4 @@
-//! Detects the cluster's conditions from the core's state. The wording is in [`crate::conditions`].
+//! Detects the cluster's conditions from the core's state. The wording is in [`crate::observe::conditions`].
 
 mod config;
 mod membership;
@@ -12,9 +12,9 @@ use onemac_core::report::HostState;
 
 pub(super) use self::services::excluded;
 use super::Snapshot;
-use crate::conditions::Condition;
-use crate::messages::Problem;
-use crate::setup;
+use crate::config::setup;
+use crate::control::messages::Problem;
+use crate::observe::conditions::Condition;
 
 impl Snapshot<'_> {
     pub(super) fn problems(&self, core: &CoreStatus, lease_ms: u64) -> Vec<Problem> {

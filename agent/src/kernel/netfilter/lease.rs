@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 
 use super::watch::ask_for_check;
 use super::{Request, Shared};
-use crate::clock;
-use crate::priority;
+use crate::util::clock;
+use crate::util::priority;
 
 /// Key of the warning about renewals of the lease.
 const RENEWAL: &str = "renewal";

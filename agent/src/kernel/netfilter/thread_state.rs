@@ -16,11 +16,12 @@ use tokio::sync::mpsc as answers;
 use super::lease::{self, Keeper};
 use super::watch::{Watch, unwatched};
 use super::{Committed, Leftover, Request, RulesState, Shared, Traces};
-use crate::clock;
-use crate::events::{Kind, News};
 use crate::kernel::cut;
 use crate::kernel::xdp::Sieve;
-use crate::{priority, random};
+use crate::observe::events::{Kind, News};
+use crate::util::clock;
+use crate::util::priority;
+use crate::util::random;
 
 /// Key of the warning about packets that come to this host's own MAC address.
 const MISDIRECTED: &str = "misdirected";

@@ -26,7 +26,7 @@ impl Watch {
     pub(super) fn start(requests: mpsc::Sender<Request>, queued: Arc<AtomicBool>) -> Option<Self> {
         let watch = Watch { socket: Arc::new(open().map_err(warn).ok()?), requests, queued };
         let listener = watch.clone();
-        crate::runtime::thread("netfilter-watch", move || listener.listen()).map_err(warn).ok()?;
+        crate::util::runtime::thread("netfilter-watch", move || listener.listen()).map_err(warn).ok()?;
         Some(watch)
     }
 

@@ -30,11 +30,11 @@ use self::wire::Wire;
 use super::seen::Seen;
 use super::sockets::Own;
 use super::{version_of, versions};
+use crate::config::setup::DEFAULT_SERVICE;
+use crate::control::messages::Warning;
 use crate::daemon::context::Context;
 use crate::kernel::PathState;
 use crate::kernel::discovery::{answer, proof, request};
-use crate::messages::Warning;
-use crate::setup::DEFAULT_SERVICE;
 
 /// Least time between two turns, and the same while no answer is missing.
 const TURN: Duration = Duration::from_millis(50);

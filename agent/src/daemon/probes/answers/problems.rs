@@ -9,8 +9,8 @@ use onemac_definition::Definition;
 use onemac_rules::MacAddr;
 
 use super::stand_in::who;
-use crate::conditions::codes;
-use crate::messages::Problem;
+use crate::control::messages::Problem;
+use crate::observe::conditions::codes;
 
 /// Returns the problems, with advice.
 pub fn problems(me: &str, core: &Status, node: &Node, definition: &Definition) -> Vec<Problem> {

@@ -6,7 +6,7 @@ use onemac_core::node::HostStatus;
 use onemac_decisions::definitions::differing;
 
 use super::{Detector, about_hosts};
-use crate::conditions::Condition;
+use crate::observe::conditions::Condition;
 
 impl Detector<'_> {
     pub(super) fn config_mismatches(&self) -> Vec<Condition> {

@@ -4,7 +4,7 @@ use onemac_core::node::{HoldReason, HostStatus};
 use onemac_core::report::HostState;
 
 use super::{Detector, about_hosts};
-use crate::conditions::{Condition, HoldContext};
+use crate::observe::conditions::{Condition, HoldContext};
 
 /// Number of expiries within which the hosts normally agree again after one has failed or joined.
 const SETTLE_EXPIRIES: u32 = 2;

@@ -3,7 +3,7 @@
 use onemac_core::node::HostStatus;
 
 use super::{Detector, Snapshot, about_hosts};
-use crate::conditions::Condition;
+use crate::observe::conditions::Condition;
 
 /// Peers send a frame on the VIP's segment with every heartbeat. Losing this many in a row is not chance.
 const MISSED_FRAMES: u32 = 100;

@@ -5,7 +5,7 @@ use onemac_core::report::HostState;
 use onemac_core::service::Ineligible;
 
 use super::Detector;
-use crate::conditions::{Condition, Excluded, Failover, Unhealthy};
+use crate::observe::conditions::{Condition, Excluded, Failover, Unhealthy};
 
 /// Returns the reason why a host serves a service only while no other host can.
 pub fn excluded(host: &HostStatus, service: &str) -> Option<Excluded> {

@@ -1,0 +1,217 @@
+//! The commands that change something: drain, resume, weight, reload, restart.
+
+use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use super::inspect;
+use super::progress::Progress;
+use crate::control::client;
+use crate::control::messages::{AdminCommand, CommandRequest, Done, Moving, slices};
+use crate::util::error::{Failure, Result};
+use crate::util::runtime::runtime;
+
+/// Interval at which the agent is asked again.
+const POLL: Duration = Duration::from_millis(500);
+
+/// A restarted program answers within this time.
+const RESTART: Duration = Duration::from_secs(15);
+
+/// Maximum number of slices that are named one by one.
+const SLICES_TOLD: usize = 5;
+
+/// `onemac resume`, `onemac weight`.
+pub fn tell(run_dir: &Path, host: Option<String>, command: AdminCommand) -> Result<()> {
+    post(run_dir, "/order", &CommandRequest { host, command })
+}
+
+/// Error for a name that may be a host's or a service's.
+pub fn which(command: &str, name: &str) -> Failure {
+    usage!(
+        "specify whether `{name}` is a host or a service: `onemac {command} --host {name}` or `onemac {command} --service {name}`"
+    )
+}
+
+/// `onemac drain`.
+pub fn drain(run_dir: &Path, host: Option<String>, service: Option<String>, wait: bool) -> Result<()> {
+    let command = AdminCommand::Drain { service: service.clone() };
+    post(run_dir, "/order", &CommandRequest { host: host.clone(), command })?;
+    if wait {
+        wait_until_empty(run_dir, host, service.as_deref())?;
+    }
+    Ok(())
+}
+
+/// `onemac reload`.
+pub fn reload(run_dir: &Path, force: bool, wait: bool) -> Result<()> {
+    post(run_dir, if force { "/reload/force" } else { "/reload" }, &())?;
+    if wait { wait_in_force(run_dir) } else { Ok(()) }
+}
+
+/// Waits until every living host has the definition that this one has read.
+pub(super) fn wait_in_force(run_dir: &Path) -> Result<()> {
+    let mut progress = Progress::new();
+    loop {
+        let status = inspect::status(run_dir)?;
+        match &status.staged {
+            Some(staged) if staged.waits_for.is_empty() => {
+                progress.tell("waiting for this host to join the cluster".into());
+            }
+            Some(staged) => progress.tell(format!("waiting for {}", staged.waits_for.join(", "))),
+            None if !status.view.agreed => {
+                progress.tell("waiting for the hosts to agree on the new configuration".into())
+            }
+            None => {
+                drop(progress);
+                println!("configuration {} is active", status.definition);
+                return Ok(());
+            }
+        }
+        sleep(POLL);
+    }
+}
+
+/// `onemac restart`.
+pub fn restart(run_dir: &Path) -> Result<()> {
+    let before = inspect::status(run_dir)?;
+    post(run_dir, "/restart", &())?;
+    let began = Instant::now();
+    let until = began + RESTART;
+    let mut progress = Progress::new();
+    loop {
+        sleep(Duration::from_millis(50));
+        progress.pass_time(format!("restarting {} ({} s)", before.host, began.elapsed().as_secs()));
+        match inspect::status(run_dir) {
+            Ok(after) if after.run != before.run => {
+                drop(progress);
+                match after.incarnation == before.incarnation {
+                    true => println!("{} has restarted without interrupting traffic", after.host),
+                    false => println!(
+                        "{} has restarted, but its lease expired in the meantime, so it is rejoining the cluster",
+                        after.host
+                    ),
+                }
+                return Ok(());
+            }
+            Err(error) if Instant::now() >= until => return Err(error),
+            Ok(_) if Instant::now() >= until => {
+                return Err(Failure::failed("the agent did not restart; check its log for the reason"));
+            }
+            _ => {}
+        }
+    }
+}
+
+pub(super) fn post(run_dir: &Path, what: &str, body: &impl serde::Serialize) -> Result<()> {
+    println!("{}", send(run_dir, what, body)?);
+    Ok(())
+}
+
+/// Sends a command to the agent; returns its answer.
+pub fn send(run_dir: &Path, what: &str, body: &impl serde::Serialize) -> Result<String> {
+    let done: Done = runtime()?.block_on(client::tell(run_dir, what, body))?;
+    Ok(done.said)
+}
+
+/// Waits until a host accepts nothing of a service and no connection of it is left there.
+fn wait_until_empty(run_dir: &Path, host: Option<String>, service: Option<&str>) -> Result<()> {
+    let mut progress = Progress::new();
+    loop {
+        sleep(POLL);
+        let status = inspect::status(run_dir)?;
+        let name = host.as_deref().unwrap_or(&status.host);
+        let row = status.hosts.iter().find(|h| h.name.eq_ignore_ascii_case(name));
+        let Some(row) = row.filter(|h| h.alive) else {
+            // The host was taken out of the definition, and ends with its connections.
+            if name == status.host && !status.moving.is_empty() {
+                progress.tell(here(&status.moving));
+                continue;
+            }
+            return Err(failed!("{name} is down, so there are no connections to wait for"));
+        };
+        if !(service.is_none() || row.drained.iter().any(|s| Some(s.as_str()) == service))
+            || service.is_none() && row.drained.is_empty()
+        {
+            return Err(failed!("stopped waiting because {name} was resumed"));
+        }
+        let slices_of = row.slices.iter().filter(|(s, _)| service.is_none_or(|wanted| wanted == *s));
+        let owned: u32 = slices_of.map(|(_, n)| n).sum();
+        let of_service = |name| row.services.get(name).and_then(|standing| standing.moving);
+        let moving = service.and_then(of_service).unwrap_or(row.moving);
+        let is_wanted = |moving: &&Moving| service.is_none_or(|service| service == moving.service);
+        let found: Vec<Moving> = status.moving.iter().filter(is_wanted).cloned().collect();
+        let text = match owned {
+            0 if moving == 0 => {
+                drop(progress);
+                println!(
+                    "{name} has no connections{} left",
+                    service.map_or(String::new(), |of| format!(" to {of}"))
+                );
+                return Ok(());
+            }
+            0 if row.name == status.host && !found.is_empty() => here(&found),
+            0 if service.is_some() => format!("waiting for connections to close on {}", slices(moving)),
+            0 => left(row.connections, &slices(moving), Some(u64::from(row.oldest_s))),
+            n => format!("waiting to hand over {}", slices(n)),
+        };
+        progress.tell(text);
+    }
+}
+
+/// Connections left on this host, slice by slice while these are few.
+fn here(moving: &[Moving]) -> String {
+    let found: Vec<&Moving> = moving.iter().filter(|m| m.connections.is_some_and(|n| n > 0)).collect();
+    if moving.iter().any(|m| m.connections.is_none()) {
+        return format!("scanning conntrack for connections on {}", slices(moving.len() as u32));
+    }
+    if found.len() > SLICES_TOLD {
+        let connections = found.iter().filter_map(|m| m.connections).sum();
+        let oldest = found.iter().filter_map(|m| m.oldest_s).max();
+        return left(connections, &slices(found.len() as u32), oldest);
+    }
+    let line = |m: &&Moving| left(m.connections.unwrap_or(0), &format!("slice {}", m.slice), m.oldest_s);
+    match found.is_empty() {
+        true => "no connections left; finishing the handover".into(),
+        false => found.iter().map(line).collect::<Vec<_>>().join("\n"),
+    }
+}
+
+/// `3 connections left on slice 17, oldest 4 min`; an age of 0 is not known.
+pub fn left(connections: u32, of: &str, oldest_s: Option<u64>) -> String {
+    let what = if connections == 1 { "connection" } else { "connections" };
+    let oldest = oldest_s.filter(|&s| s > 0).map_or(String::new(), |s| format!(", oldest {}", age(s)));
+    format!("{connections} {what} left on {of}{oldest}")
+}
+
+/// A time in its largest unit.
+fn age(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        _ => format!("{} h", seconds / 3600),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_left_is_told_slice_by_slice_while_they_are_few() {
+        let moving = |slice, connections, oldest_s| Moving {
+            service: "default".into(),
+            slice,
+            connections: Some(connections),
+            oldest_s,
+            closes_in_s: 300,
+        };
+        let few = [moving(17, 3, Some(250)), moving(18, 0, None), moving(19, 1, None)];
+        assert_eq!(here(&few), "3 connections left on slice 17, oldest 4 min\n1 connection left on slice 19");
+        let many: Vec<Moving> = (0..9).map(|s| moving(s, 2, Some(u64::from(s)))).collect();
+        assert_eq!(here(&many), "18 connections left on 9 slices, oldest 8 s");
+        assert_eq!(
+            here(&[Moving { connections: None, ..moving(1, 0, None) }]),
+            "scanning conntrack for connections on 1 slice"
+        );
+    }
+}

@@ -1,0 +1,77 @@
+//! `onemac apply`: one definition for all hosts.
+
+use std::fs;
+use std::path::Path;
+
+use onemac_decisions::definitions::{RUN_RELOAD, describe};
+
+use super::admin;
+use super::inspect::ask;
+use crate::config::setup;
+use crate::control::messages::{AdminCommand, CommandRequest, Status};
+use crate::daemon::run_files;
+use crate::util::error::{Failure, Result};
+
+/// Maximum size of a definition, in bytes: it must fit into one datagram beside its headers.
+const LARGEST: usize = 60_000;
+
+/// Brings a definition to every living host, then to this one: it comes into force when all have it. If one refuses it, those that took
+/// it go back to the former one.
+pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
+    let definition = setup::load_definition(file)?;
+    let text = fs::read_to_string(file).map_err(Failure::failed)?;
+    if text.len() > LARGEST {
+        return Err(failed!(
+            "{} is too large to distribute (over {LARGEST} bytes); copy it to every host and run `onemac reload` on each",
+            file.display()
+        ));
+    }
+    let status: Status = ask(run_dir, "/status")?;
+    if !status.protocol.waits_for.is_empty() {
+        return Err(failed!(
+            "an older release that cannot receive a configuration is running on {}; copy the file to every host and run \
+             `onemac reload` on each",
+            status.protocol.waits_for.join(", ")
+        ));
+    }
+    for line in run_files::in_force(run_dir).iter().flat_map(|before| describe(before, &definition)) {
+        println!("{line}");
+    }
+    let tell = |host: &str, command: AdminCommand| -> Result<()> {
+        let said = admin::send(run_dir, "/order", &CommandRequest { host: Some(host.into()), command })?;
+        println!("{host}: {}", said.split(RUN_RELOAD).next().unwrap_or_default());
+        Ok(())
+    };
+    let others = status.hosts.iter().filter(|host| host.alive && host.name != status.host);
+    // Hosts that were taken out and still run get it too: it comes into force when every living host has it.
+    let others = others.map(|host| &host.name).chain(&status.leaving);
+    let hosts: Vec<&str> = others.chain([&status.host]).map(String::as_str).collect();
+    for (at, host) in hosts.iter().enumerate() {
+        let Err(why) = tell(host, AdminCommand::Apply { definition: text.clone(), force }) else { continue };
+        for taken in &hosts[..at] {
+            if let Err(error) = tell(taken, AdminCommand::TakeBack { definition: text.clone() }) {
+                eprintln!("onemac: cannot roll back {taken}, which still has the new config file: {error}");
+            }
+        }
+        let serves = status.hosts.iter().any(|own| own.name == status.host && status.share(own) > 0.0);
+        let new = if serves {
+            ""
+        } else {
+            ". If this host is new to the cluster, run `onemac apply` on a host that is \
+             already serving"
+        };
+        return Err(failed!(
+            "{host} rejected the configuration, so it was not applied on any host: {why}{new}"
+        ));
+    }
+    let away = definition.hosts.iter().map(|host| host.name.as_str()).filter(|host| !hosts.contains(host));
+    let away: Vec<&str> = away.collect();
+    if !away.is_empty() {
+        println!(
+            "not applied on {} (not running); an existing host receives the new configuration when it returns, but a new \
+             host needs a copy of the file",
+            away.join(", ")
+        );
+    }
+    admin::wait_in_force(run_dir)
+}

@@ -1,0 +1,92 @@
+//! `onemac backend`: the real servers of director mode.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use super::progress::Progress;
+use super::{admin, backend_table, inspect};
+use crate::cli::{Backend, OfService};
+use crate::control::messages::{self, BackendRequest, Service, Status};
+use crate::director::command::BackendCommand;
+use crate::util::error::Result;
+use crate::util::stdout::print_json;
+
+pub fn execute(what: Backend) -> Result<()> {
+    let (server, command, of) = match what {
+        Backend::List { service, json, run_dir } => return list(&run_dir, service.as_deref(), json),
+        Backend::Weight { server, weight, of } => (server, BackendCommand::Weight(weight), of),
+        Backend::Drain { server, wait: false, of } => (server, BackendCommand::Drain, of),
+        Backend::Drain { server, wait: true, of } => return drain_and_wait(server, of),
+        Backend::Add { server, weight, of } => (server, BackendCommand::Add(weight), of),
+        Backend::Remove { server, of } => (server, BackendCommand::Remove, of),
+        Backend::Reset { of } => (String::new(), BackendCommand::Reset, of),
+    };
+    let OfService { service, run_dir } = of;
+    admin::post(&run_dir, "/backend", &BackendRequest { service, server, command })
+}
+
+/// Interval at which the agent is asked again, and time for which its numbers may be older than the command.
+const POLL: Duration = Duration::from_secs(1);
+const COUNTED: Duration = Duration::from_secs(8);
+
+fn drain_and_wait(server: String, of: OfService) -> Result<()> {
+    let OfService { service, run_dir } = of;
+    let request =
+        BackendRequest { service: service.clone(), server: server.clone(), command: BackendCommand::Drain };
+    admin::post(&run_dir, "/backend", &request)?;
+    let (began, mut progress) = (Instant::now(), Progress::new());
+    loop {
+        sleep(POLL);
+        let status: Status = inspect::ask(&run_dir, "/status")?;
+        let (left, uncounted) = left(&status, service.as_deref(), &server);
+        match left {
+            Some(0) if began.elapsed() >= COUNTED => {
+                drop(progress);
+                println!("{server} has no connections left");
+                if !uncounted.is_empty() {
+                    println!("note: connections through {} could not be counted", uncounted.join(", "));
+                }
+                return Ok(());
+            }
+            Some(0) | None => progress.tell(format!("counting the connections to {server}")),
+            Some(left) => progress.tell(format!("{server} has {left} connections left")),
+        }
+    }
+}
+
+/// Connections of a real server on all hosts, and the hosts that have not told theirs.
+fn left(status: &Status, service: Option<&str>, server: &str) -> (Option<u32>, Vec<String>) {
+    let services = || status.services.iter().filter(|s| service.is_none_or(|name| s.name == name));
+    let is_it = |backend: &&messages::Backend| {
+        let port = backend.port.map(|port| match backend.address.contains(':') {
+            true => format!("[{}]:{port}", backend.address),
+            false => format!("{}:{port}", backend.address),
+        });
+        backend.address == server || port.as_deref() == Some(server)
+    };
+    let backends = services().flat_map(|s| &s.backends).filter(is_it);
+    let left = backends.map(|backend| backend.cluster.connections).reduce(|a, b| Some(a? + b?)).flatten();
+    (left, services().flat_map(|s| s.uncounted.clone()).collect())
+}
+
+fn list(run_dir: &Path, service: Option<&str>, json: bool) -> Result<()> {
+    let status: Status = inspect::ask(run_dir, "/status")?;
+    inspect::known_service(&status, service)?;
+    let services: Vec<&Service> = status
+        .services
+        .iter()
+        .filter(|s| !s.backends.is_empty() && service.is_none_or(|name| s.name == name))
+        .collect();
+    if json {
+        let backends: BTreeMap<&str, &Vec<messages::Backend>> =
+            services.iter().map(|s| (s.name.as_str(), &s.backends)).collect();
+        return print_json(&backends);
+    }
+    match services.is_empty() {
+        true => println!("no real servers are configured; the cluster hosts serve clients directly"),
+        false => print!("{}", backend_table::table(&services)),
+    }
+    Ok(())
+}

@@ -1,0 +1,112 @@
+//! Questions to the agent, and `onemac owner`.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::Path;
+
+use onemac_decisions::for_core;
+use serde::de::DeserializeOwned;
+
+use crate::config::secret::Secrets;
+use crate::config::setup;
+use crate::control::client;
+use crate::control::messages::{Owner, Status};
+use crate::observe::traffic;
+use crate::util::error::{Failure, Result};
+use crate::util::names::natural;
+use crate::util::runtime::runtime;
+use crate::util::stdout::print_json;
+
+pub fn ask<T: DeserializeOwned>(run_dir: &Path, question: &str) -> Result<T> {
+    runtime()?.block_on(client::ask(run_dir, question))
+}
+
+pub fn status(run_dir: &Path) -> Result<Status> {
+    ask(run_dir, "/status")
+}
+
+/// Fails if the cluster has no service of that name.
+pub fn known_service(status: &Status, name: Option<&str>) -> Result<()> {
+    let known: Vec<&str> = status.services.iter().map(|s| s.name.as_str()).collect();
+    match name.filter(|name| !known.contains(name)) {
+        None => Ok(()),
+        Some(name) => Err(usage!("unknown service `{name}`; the services are {}", known.join(", "))),
+    }
+}
+
+/// The agent's status, with the packet counters, which only the kernel knows.
+pub fn whole_status(run_dir: &Path) -> Result<Status> {
+    let mut status = status(run_dir)?;
+    status.counters.packets = traffic::Counters::default().read();
+    Ok(status)
+}
+
+/// The same, sorted for people: living hosts first, and h2 before h10.
+pub fn sorted_status(run_dir: &Path) -> Result<Status> {
+    let mut status = whole_status(run_dir)?;
+    status.hosts.sort_by_cached_key(|host| (!host.alive, natural(&host.name)));
+    Ok(status)
+}
+
+/// `onemac owner`, asking the agent.
+pub fn owner_by_agent(
+    client: IpAddr,
+    port: Option<u16>,
+    service: Option<&str>,
+    run_dir: &Path,
+    json: bool,
+) -> Result<()> {
+    let port = port.map(|port| format!("&port={port}")).unwrap_or_default();
+    // Encoded, so that the agent can answer for any text that there is no such service.
+    let encoded = |name: &str| name.bytes().map(|byte| format!("%{byte:02X}")).collect::<String>();
+    let service = service.map(|name| format!("&service={}", encoded(name))).unwrap_or_default();
+    // Colons are fine in a query (RFC 3986, 3.4).
+    print_owner(&ask::<Owner>(run_dir, &format!("/owner?client={client}{port}{service}"))?, json)
+}
+
+/// `onemac owner --config`, computing.
+pub fn owner_by_file(
+    client: IpAddr,
+    port: Option<u16>,
+    service: Option<String>,
+    file: &Path,
+    alive: Option<&[String]>,
+    json: bool,
+) -> Result<()> {
+    let definition = setup::load_definition(file)?;
+    let secrets = Secrets::load(&setup::secret_path(file, &definition))?;
+    let alive = setup::alive_hosts(&definition, alive)?;
+    let known = setup::services(&definition);
+    let service = service.unwrap_or_else(|| known.first().cloned().unwrap_or_default());
+    for_core::check_service(&definition, &service).map_err(Failure::usage)?;
+    setup::needs_port(&definition, &service, port).map_err(Failure::usage)?;
+    let affinity = setup::affinity(&definition, &service);
+    let slice = affinity.slice_of(client, port, definition.slices, secrets.hash_seed());
+    let owner = for_core::table(&definition, &service, &alive).owner(slice).map(String::from);
+    print_owner(
+        &Owner { client, service, slice, owner, claimed_by: None, not_serving: BTreeMap::new() },
+        json,
+    )
+}
+
+fn print_owner(owner: &Owner, json: bool) -> Result<()> {
+    if json {
+        return print_json(owner);
+    }
+    let place = format!("{} is in slice {} of service {}", owner.client, owner.slice, owner.service);
+    match (&owner.owner, &owner.claimed_by) {
+        (Some(name), _) => println!("{place}, owned by {name}"),
+        // This host has yet to join.
+        (None, Some(name)) => println!("{place}, currently served by {name}"),
+        (None, None) => println!("{place}, which has no owner"),
+    }
+    for (host, why) in &owner.not_serving {
+        println!("{host} is not serving {}: {why}", owner.service);
+    }
+    if let Some(by) =
+        owner.claimed_by.as_ref().filter(|by| owner.owner.as_ref().is_some_and(|owner| owner != *by))
+    {
+        println!("the slice is being handed over and is still served by {by}");
+    }
+    Ok(())
+}

@@ -1,0 +1,71 @@
+//! `onemac keygen`: a secret for a new cluster, and the steps by which a running one changes its secret.
+
+use std::fs::{self, OpenOptions};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use crate::config::secret::{Secret, Secrets};
+use crate::util::error::Result;
+
+/// Makes a secret for a new cluster, in a new file or printed.
+pub fn create(file: Option<&Path>) -> Result<()> {
+    let text = Secrets::of(Secret::random()?).to_text();
+    let Some(file) = file else {
+        print!("{text}");
+        return Ok(());
+    };
+    let written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file).and_then(|mut f| {
+        // A secret that was written in part is removed.
+        f.write_all(text.as_bytes()).and_then(|()| f.sync_all()).inspect_err(|_| {
+            let _ = fs::remove_file(file);
+        })
+    });
+    written.map_err(|e| match e.kind() {
+        std::io::ErrorKind::AlreadyExists => failed!(
+            "{0} already exists and was not overwritten; to rotate a cluster's secret, run `onemac keygen --add {0}`",
+            file.display()
+        ),
+        _ => failed!("cannot write {}: {e}", file.display()),
+    })
+}
+
+/// Adds a new secret to the one in the file.
+pub fn add(file: &Path) -> Result<()> {
+    let shown = file.display();
+    let before = Secrets::load(file)?;
+    let Some(after) = before.with(Secret::random()?) else {
+        return Err(failed!(
+            "{shown} already contains two secrets; finish that rotation first by running `onemac keygen --drop {shown}` \
+             once `onemac status` shows that all hosts use the new one"
+        ));
+    };
+    after.replace(file)?;
+    if let [new, old] = after.ids()[..] {
+        println!(
+            "{shown} now contains the new secret {new} and the old secret {old}.\nNext, copy it to every host (mode 0600) \
+             and run `onemac reload` on each, in any order.\nWhen `onemac status` shows that all running hosts use \
+             {new}, run `onemac keygen --drop {shown}`."
+        );
+    }
+    Ok(())
+}
+
+/// Removes the second secret from the file.
+pub fn drop(file: &Path) -> Result<()> {
+    let shown = file.display();
+    let before = Secrets::load(file)?;
+    let Some(after) = before.without_second() else {
+        return Err(failed!(
+            "{shown} contains only one secret, so there is nothing to drop; start a rotation with `onemac keygen --add {shown}`"
+        ));
+    };
+    after.replace(file)?;
+    if let [new, old] = before.ids()[..] {
+        println!(
+            "{shown} now contains only secret {new}; the old secret {old} was removed.\nNext, copy it to every host (mode \
+             0600) and run `onemac reload` on each, in any order."
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,249 @@
+//! The commands, one function each; the longer ones in files of their own.
+
+mod admin;
+mod apply;
+mod backend;
+mod backend_table;
+mod doctor;
+mod events;
+mod explain;
+mod import;
+mod inspect;
+mod keygen;
+mod man;
+mod progress;
+mod realserver;
+mod replay;
+mod run;
+mod slices;
+mod status;
+mod top;
+mod verdict;
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use onemac_definition::{Definition, Method, Mode, Server, ServerAddress, Service};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::cli::plan;
+use crate::cli::{Command, complete};
+use crate::config::secret::Secrets;
+use crate::config::setup;
+use crate::control::messages::AdminCommand;
+use crate::daemon::{self, Lock};
+use crate::kernel;
+use crate::observe::metrics;
+use crate::observe::warnings::Warnings;
+use crate::util::error::{Failure, Result};
+use crate::util::names::counted;
+use crate::util::runtime::runtime;
+use crate::util::stdout::print_json;
+
+/// Time within which a restarted agent has come back.
+const COMES_BACK: Duration = Duration::from_secs(3);
+
+/// Carries out a command.
+pub fn execute(command: Command) -> Result<()> {
+    match command {
+        Command::Run { config, host, record, run_dir } => {
+            run::run(&config, host.as_deref(), record.as_deref(), &run_dir)
+        }
+        Command::Check { file } => check(&file),
+        Command::Schema => {
+            print!("{}", onemac_definition::json_schema());
+            Ok(())
+        }
+        Command::Plan { file, host, alive, short, json } => {
+            let plan = plan_of(&file, host.as_deref(), alive.as_deref())?;
+            match json {
+                true => return print_json(&plan),
+                false if short => print!("{}", plan.to_short_text()),
+                false => print!("{}", plan.to_text()),
+            }
+            Ok(())
+        }
+        Command::Owner { client, port, service, config, alive, json, run_dir } => {
+            let client = client.to_canonical();
+            match config {
+                Some(file) => inspect::owner_by_file(client, port, service, &file, alive.as_deref(), json),
+                None => inspect::owner_by_agent(client, port, service.as_deref(), &run_dir, json),
+            }
+        }
+        Command::Status { check: true, service, run_dir, .. } => verdict::check(&run_dir, service.as_deref()),
+        Command::Status { json, run_dir, .. } => status::status(&run_dir, json),
+        Command::Doctor { file, host, json, run_dir } => {
+            doctor::doctor(file.as_deref(), host.as_deref(), &run_dir, json)
+        }
+        Command::Explain { code } => explain::explain(code.as_deref()),
+        Command::Slices { json, run_dir } => slices::slices(&run_dir, json),
+        Command::Top { run_dir } => top::top(&run_dir),
+        Command::Events { follow, json, run_dir } => events::events(&run_dir, follow, json),
+        Command::Metrics { run_dir } => {
+            let status = inspect::whole_status(&run_dir)?;
+            print!("{}", metrics::text(Arc::new(status)).map_err(Failure::failed)?);
+            Ok(())
+        }
+        Command::Drain { name: Some(name), .. } => Err(admin::which("drain", &name)),
+        Command::Resume { name: Some(name), .. } => Err(admin::which("resume", &name)),
+        Command::Drain { host, service, wait, run_dir, .. } => admin::drain(&run_dir, host, service, wait),
+        Command::Resume { host, service, run_dir, .. } => {
+            admin::tell(&run_dir, host, AdminCommand::Resume { service })
+        }
+        Command::Weight { host, weight, run_dir } => {
+            admin::tell(&run_dir, Some(host), AdminCommand::Weight { weight })
+        }
+        Command::Backend { what } => backend::execute(what),
+        Command::Reload { force, wait, run_dir } => admin::reload(&run_dir, force, wait),
+        Command::Apply { file, force, run_dir } => apply::apply(&run_dir, &file, force),
+        Command::Restart { run_dir } => admin::restart(&run_dir),
+        Command::Replay { file, all } => replay::replay(&file, all),
+        Command::Clean { left: true, run_dir } => clean_left(&run_dir),
+        Command::Clean { run_dir, .. } => clean(&run_dir),
+        Command::Keygen { add: Some(file), .. } => keygen::add(&file),
+        Command::Keygen { drop: Some(file), .. } => keygen::drop(&file),
+        Command::Keygen { file, .. } => keygen::create(file.as_deref()),
+        Command::Realserver { action } => realserver::execute(&action),
+        Command::Import { source } => import::import(&source),
+        Command::Completions { shell } => {
+            print!("{}", complete::script(shell).map_err(Failure::failed)?);
+            Ok(())
+        }
+        Command::Man { command, to } => man::man(&command, to.as_deref()),
+    }
+}
+
+fn check(file: &Path) -> Result<()> {
+    let definition = setup::read_definition(file)?;
+    let Definition { cluster, hosts, vips, slices, .. } = &definition;
+    let (hosts, vips) = (counted(hosts.len() as u64, "host"), counted(vips.len() as u64, "VIP"));
+    println!("{} is valid: cluster {cluster}, {hosts}, {vips}, {slices} slices", file.display());
+    for idle in definition.not_yet() {
+        eprintln!("note: `run` and `plan` will reject {idle}");
+    }
+    if definition.hosts.len() > 1 {
+        for service in definition.services.iter().filter(|service| loses_answers(service)) {
+            eprintln!(
+                "note: service {}: with `method: nat`, each reply must return through the director that forwarded the \
+                 request; set `gateway` to the real servers' default gateway address, or set `snat: true`",
+                service.name
+            );
+        }
+    }
+    for note in crate::director::advice::notes(&definition) {
+        eprintln!("note: {note}");
+    }
+    for note in definition.notes() {
+        eprintln!("note: {note}");
+    }
+    // A definition may be checked on a machine without the secret.
+    let secret = setup::secret_path(file, &definition);
+    if !secret.exists() {
+        let secret = secret.display();
+        eprintln!(
+            "note: the secret file {secret} does not exist; create it with `onemac keygen {secret}` and copy it to every host"
+        );
+    } else if let Err(why) = Secrets::load(&secret) {
+        eprintln!("note: {why}");
+    }
+    Ok(())
+}
+
+/// Whether several hosts forward to servers whose answers find back to one of them at most.
+fn loses_answers(service: &Service) -> bool {
+    let elsewhere = |server: &Server| server.address != ServerAddress::Local;
+    service.mode == Mode::Shared
+        && service.hosts.len() != 1
+        && service.backends.as_ref().is_some_and(|backends| {
+            let finds_back = backends.snat || backends.gateway.is_some();
+            backends.method == Method::Nat && !finds_back && backends.servers.iter().any(elsewhere)
+        })
+}
+
+fn plan_of(file: &Path, host: Option<&str>, alive: Option<&[String]>) -> Result<plan::Plan> {
+    let definition = setup::load_definition(file)?;
+    let host = setup::pick_host(&definition, host)?;
+    let alive = setup::alive_hosts(&definition, alive)?;
+    let secrets = Secrets::load(&setup::secret_path(file, &definition));
+    let wanted = match secrets {
+        Ok(secrets) => setup::wanted(&definition, host, &secrets),
+        // A plan is for reading and must not need the secret; only the seed in it does.
+        Err(why) => {
+            eprintln!("note: {why}; the plan shows a placeholder hash seed");
+            let zeros = Secrets::parse(&"0".repeat(64)).map_err(Failure::failed)?;
+            setup::wanted(&definition, host, &zeros)
+        }
+    };
+    Ok(plan::plan(&definition, host, alive, wanted))
+}
+
+/// Removes the rules and devices that the last host of a cluster left in its kernel when it was told to stop, unless an
+/// agent goes on by then. Its operator's decisions stay.
+fn clean_left(run_dir: &Path) -> Result<()> {
+    runtime()?.block_on(async {
+        let mut end = signal(SignalKind::terminate()).map_err(Failure::failed)?;
+        tokio::select! {
+            () = tokio::time::sleep(COMES_BACK) => {}
+            // systemd ends the processes that a stopped unit has left.
+            _ = end.recv() => {}
+        }
+        Ok::<_, Failure>(())
+    })?;
+    let Ok(_lock) = Lock::take() else { return Ok(()) };
+    let Ok(_run_dir_lock) = Lock::take_run_dir(run_dir) else { return Ok(()) };
+    runtime()?.block_on(kernel::clean(run_dir, &Warnings::default()))?;
+    crate::director::ipvs::clean(run_dir)?;
+    daemon::run_files::remove(run_dir, false);
+    Ok(())
+}
+
+fn clean(run_dir: &Path) -> Result<()> {
+    let _lock = Lock::take()?;
+    let _run_dir_lock = run_dir.exists().then(|| Lock::take_run_dir(run_dir)).transpose()?;
+    let warnings = Warnings::default();
+    let cleaned = runtime()?.block_on(kernel::clean(run_dir, &warnings))?;
+    for warning in warnings.list() {
+        eprintln!("onemac: {}; {}", warning.what, warning.advice);
+    }
+    let virtual_services = crate::director::ipvs::clean(run_dir)?;
+    let _ = fs::remove_file(crate::control::socket_path(run_dir));
+    daemon::run_files::remove(run_dir, true);
+    crate::director::saved::remove(run_dir);
+    let mut removed = Vec::new();
+    if cleaned.device {
+        removed.push(format!("interface {} and its addresses", crate::config::instance::names().shared));
+    }
+    if cleaned.rules {
+        removed.push(format!("nftables table {}", crate::config::instance::names().table));
+    }
+    for path in &cleaned.settings {
+        removed.push(format!("the change to {}", path.replace('/', ".")));
+    }
+    if cleaned.device && !cleaned.rules {
+        eprintln!(
+            "note: the nftables rules had been flushed, so the switch may have learned the cluster MAC on this host's \
+             port; clear that entry on the switch, or the VIP may be unreachable for several minutes"
+        );
+    }
+    if (cleaned.device || cleaned.rules)
+        && cleaned.settings.is_empty()
+        && !crate::config::instance::has_others()
+    {
+        eprintln!(
+            "note: {} has no record of changed sysctls; if the agent used a different --run-dir, run `onemac clean` with \
+             that directory too",
+            run_dir.display()
+        );
+    }
+    removed.extend(virtual_services);
+    match removed.is_empty() {
+        true if crate::config::instance::has_others() => {
+            println!("nothing to clean up for this instance; use --instance to select another one");
+        }
+        true => println!("nothing to clean up"),
+        false => println!("removed {}", removed.join(", ")),
+    }
+    Ok(())
+}

@@ -1,0 +1,55 @@
+//! `onemac realserver`, for machines that run no agent.
+
+use onemac_definition::Definition;
+
+use crate::cli::{Realserver, ServiceOf};
+use crate::config::setup;
+use crate::realserver::apply::{apply, clean, own_addresses};
+use crate::realserver::{example, plan};
+use crate::util::error::Result;
+use crate::util::runtime::runtime;
+
+/// Carries out a subcommand of `onemac realserver`.
+pub fn execute(action: &Realserver) -> Result<()> {
+    let runtime = runtime()?;
+    match action {
+        Realserver::Plan { of: ServiceOf { file, service, .. }, server } => {
+            let definition = setup::load_definition(file)?;
+            let own = runtime.block_on(own_addresses())?;
+            let other = example(&definition, service, &own).filter(|_| server.is_none());
+            if let Some(other) = other {
+                eprintln!(
+                    "note: this machine is not a real server of `{service}`; showing the plan for {other} (use --server \
+                     to select another)"
+                );
+            }
+            print!("{}", plan(&definition, service, &own, server.or(other))?);
+        }
+        Realserver::Apply { of: ServiceOf { file, service, run_dir } } => {
+            let definition = setup::load_definition(file)?;
+            let own = runtime.block_on(own_addresses())?;
+            let plan = plan(&definition, service, &own, None)?;
+            println!("{}", plan.about);
+            let name = full_name(&definition, service);
+            tell(runtime.block_on(apply(&plan, &name, run_dir))?, "already configured; nothing was changed");
+        }
+        Realserver::Clean { of: ServiceOf { file, service, run_dir } } => {
+            // Only the cluster's name matters, so a definition with which no agent runs will do.
+            let name = full_name(&setup::read_definition(file)?, service);
+            tell(runtime.block_on(clean(&name, run_dir))?, "nothing to clean up for this service");
+        }
+    }
+    Ok(())
+}
+
+/// A machine may serve several clusters, and each may have a service of this name.
+fn full_name(definition: &Definition, service: &str) -> String {
+    format!("{}/{service}", definition.cluster)
+}
+
+fn tell(changes: Vec<String>, nothing: &str) {
+    match changes.is_empty() {
+        true => println!("{nothing}"),
+        false => changes.iter().for_each(|change| println!("{change}")),
+    }
+}

@@ -1,0 +1,204 @@
+//! `onemac replay`: prints the decisions of a recorded core, and their reasons.
+
+use std::path::Path;
+
+use onemac_core::node::{Action, Input, Node, Recipients, Start};
+use onemac_core::report::{Claims, Heard, Part, Report, Stamp};
+use onemac_core::slice_states::ServiceSlices;
+use onemac_core::slices::SliceSet;
+use onemac_core::time::Time;
+use onemac_rules::MacAddr;
+
+use crate::observe::conditions::{Unhealthy, event};
+use crate::storage::recording::{self, Entry, RunHeader};
+use crate::util::error::Result;
+
+/// Feeds a recording to the core again and prints every input that led to a decision, and the decision;
+/// with `all`, every input.
+pub fn replay(path: &Path, all: bool) -> Result<()> {
+    let cannot = |e: std::io::Error| failed!("cannot replay {}: {e}", path.display());
+    let mut run: Option<(RunHeader, Node)> = None;
+    for entry in recording::read(path).map_err(cannot)? {
+        match entry.map_err(cannot)? {
+            Entry::Header(header) => {
+                print_start(&header.start);
+                let mut node = header.node();
+                print_decisions(&mut node, header.at);
+                run = Some((*header, node));
+            }
+            Entry::Told(now, input) => {
+                let Some((header, node)) = &mut run else {
+                    return Err(failed!(
+                        "{} is incomplete: it does not begin with an agent start record",
+                        path.display()
+                    ));
+                };
+                let why = describe(&input);
+                node.handle(now, input);
+                tell(node, header.at, now, &why, all);
+            }
+        }
+    }
+    match run {
+        Some(_) => Ok(()),
+        None => Err(failed!("{} is empty", path.display())),
+    }
+}
+
+fn tell(node: &mut Node, origin: Time, now: Time, why: &str, all: bool) {
+    let decisions = decisions(node);
+    if all || decisions.iter().any(|d| d.matters) {
+        println!("{:>10.3} s  {why}", now.since(origin).as_secs_f64());
+        for decision in decisions.iter().filter(|d| all || d.matters) {
+            println!("{:>14}-> {}", "", decision.text);
+        }
+    }
+}
+
+fn print_start(start: &Start) {
+    let hosts: Vec<String> = start.cluster.hosts.iter().map(|(h, w)| format!("{h}={w}")).collect();
+    println!(
+        "host {} of cluster {}: {}; {} slices, heartbeat {:?}, lease {:?}, partition {:?}",
+        start.host,
+        start.cluster.name,
+        hosts.join(" "),
+        start.cluster.slices,
+        start.timing.heartbeat,
+        start.timing.lease,
+        start.partition
+    );
+}
+
+fn print_decisions(node: &mut Node, at: Time) {
+    tell(node, at, at, "agent started", true);
+}
+
+struct Decision {
+    text: String,
+    /// Whether it is more than a heartbeat or a renewal.
+    matters: bool,
+}
+
+fn decisions(node: &mut Node) -> Vec<Decision> {
+    std::iter::from_fn(|| node.poll_action()).map(decision).collect()
+}
+
+fn decision(action: Action) -> Decision {
+    let (text, matters) = match action {
+        Action::Note(event) => (event::describe(&event).1, true),
+        Action::Apply(change) => {
+            let count = |set: fn(&ServiceSlices) -> u32| change.slices.values().map(set).sum::<u32>();
+            let lease = if change.lease_until.is_some() { "under the lease" } else { "without a lease" };
+            let mut text =
+                format!("kernel, change {}: accept {} slices", change.id, count(|h| h.accepted.len()));
+            for (what, slices) in [
+                ("shared", count(|h| h.shared.len())),
+                ("inherited", count(|h| h.heir.len())),
+                ("taking over", count(|h| h.taking.len())),
+                ("relayed", count(|h| h.all_relaying().len())),
+                ("incoming", count(|h| h.incoming.len())),
+                ("connections only", count(|h| h.moving.len())),
+            ] {
+                if slices > 0 {
+                    text += &format!(", {slices} {what}");
+                }
+            }
+            (format!("{text}, {lease}"), true)
+        }
+        Action::Renew { .. } => ("kernel: renew the lease".into(), false),
+        Action::Publish { report, to } => {
+            let to = match to {
+                Recipients::All => "all hosts".into(),
+                Recipients::One(host) => host,
+            };
+            (format!("send to {to}: {}", word(&report, report.stamp)), false)
+        }
+        Action::AskForConnections { host, slices, .. } => {
+            (format!("request the connection list for {} slices from {host}", total(&slices)), true)
+        }
+        Action::SaveCheckpoint(Some(_)) => ("write the checkpoint".into(), false),
+        Action::SaveCheckpoint(None) => ("remove the checkpoint".into(), false),
+        Action::DefinitionInForce(_) => ("activate the new configuration".into(), true),
+        Action::Stop => ("exit".into(), true),
+    };
+    Decision { text, matters }
+}
+
+fn describe(input: &Input) -> String {
+    match input {
+        Input::Tick => "timer".into(),
+        Input::Heard(reports) => {
+            let says = |heard: &Heard| {
+                format!("report from {}: {}", heard.report.host, word(&heard.report, heard.stamp))
+            };
+            reports.iter().map(says).collect::<Vec<_>>().join("; ")
+        }
+        Input::Sent { .. } => "heartbeat sent".into(),
+        Input::Committed { change, ok: true } => format!("the kernel applied change {change}"),
+        Input::Committed { change, ok: false } => format!("the kernel rejected change {change}"),
+        Input::Unauthenticated { host } => {
+            format!("a datagram from the address of {host} failed authentication")
+        }
+        Input::ServesApart { host } => format!("{host} is serving with a different secret"),
+        Input::OtherVersion { host, part, newer, .. } => {
+            let which = if *newer { "a newer" } else { "an older" };
+            let what = match part {
+                Part::None => "is not serving",
+                Part::Candidate => "is about to serve",
+                Part::Serves => "is serving",
+            };
+            format!("{host} uses {which} protocol version and {what}")
+        }
+        Input::Leave => "shutdown requested".into(),
+        Input::Drain { service } => format!("operator command: drain {}", which(service)),
+        Input::Resume { service } => format!("operator command: resume {}", which(service)),
+        Input::Health { service, ill: None } => format!("service {service} is healthy on this host"),
+        Input::Health { service, ill: Some(why) } => {
+            format!("service {service} is unhealthy on this host: {}", Unhealthy::decode(why))
+        }
+        Input::Sight(sight) if sight.unseen.is_empty() => "receiving delivery probes from all hosts".into(),
+        Input::Sight(sight) => {
+            let hosts: Vec<&str> = sight.unseen.keys().map(String::as_str).collect();
+            format!("not receiving delivery probes from {} ({:?})", hosts.join(", "), sight.arrival)
+        }
+        Input::Weight(weight) => format!("operator command: set the weight to {weight}"),
+        Input::Stage(_) => "new configuration loaded".into(),
+        Input::Scanned(scan) => {
+            format!("{} connections remain on slices that were handed over", scan.left.connections)
+        }
+        Input::Listed { host, slices, .. } => {
+            format!("{host} sent its connection list for {} slices", total(slices))
+        }
+        Input::Link { up: true } => "the VIP interface has carrier and the rules are in place".into(),
+        Input::Link { up: false } => "the VIP interface has no carrier, or the rules are not in place".into(),
+        Input::Mac(mac) => format!("the VIP interface has MAC address {}", MacAddr(*mac)),
+        Input::Frame => "the VIP interface received frames".into(),
+        Input::Reached(None) => "the state of this host's network path is unknown".into(),
+        Input::Reached(Some(true)) => "this host's network path is working".into(),
+        Input::Reached(Some(false)) => "this host's network path is down".into(),
+        Input::Renewed { .. } => "the kernel applied the lease renewal".into(),
+        Input::Findings(_) => "new results from the ARP and NDP probes".into(),
+        Input::Answered { by: None } => "no machine answers ARP or NDP for the VIPs".into(),
+        Input::Answered { by: Some(mac) } => format!("{} answers ARP or NDP for a VIP", MacAddr(*mac)),
+        Input::Extras { host, extras } => match extras.generation {
+            Some(generation) => format!("{host} runs generation {} of the configuration", generation.number),
+            None => format!("the generation of the configuration on {host} is unknown"),
+        },
+        Input::More { host, more } => format!("{host} supports protocol {}", more.speaks),
+    }
+}
+
+fn which(service: &Option<String>) -> &str {
+    service.as_deref().unwrap_or("all services")
+}
+
+fn total(slices: &Claims) -> u32 {
+    slices.values().map(SliceSet::len).sum()
+}
+
+/// A report in a few words.
+fn word(report: &Report, stamp: Stamp) -> String {
+    let view = report.view.map_or_else(|| "no view".into(), |id| format!("view {id}"));
+    let slices = total(&report.claims);
+    format!("{:?}, {view}, {slices} slices (sequence {})", report.state, stamp.seq).to_lowercase()
+}

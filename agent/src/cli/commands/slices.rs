@@ -1,0 +1,144 @@
+//! `onemac slices`: owners of slices and moves, as ranges and as a map.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::inspect;
+use crate::control::messages::{Slice, Slices};
+use crate::util::error::Result;
+use crate::util::stdout::print_json;
+
+/// Slices in a row of the map.
+const ROW: usize = 64;
+/// The width to which ranges are folded.
+const WIDTH: usize = 100;
+/// Signs in the map, one for each host in the order of their names; the rest share the last.
+const SIGNS: &str = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789#";
+const MOVING: char = '*';
+const NOBODY: char = '.';
+
+/// `onemac slices`.
+pub fn slices(run_dir: &Path, json: bool) -> Result<()> {
+    let slices: Slices = inspect::ask(run_dir, "/slices")?;
+    if json {
+        return print_json(&slices);
+    }
+    let texts: Vec<String> = slices.iter().map(|(service, slices)| text(service, slices)).collect();
+    print!("{}", texts.join("\n"));
+    Ok(())
+}
+
+fn text(service: &str, slices: &[Slice]) -> String {
+    let mut of: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
+    for slice in slices {
+        if let Some(owner) = &slice.owner {
+            of.entry(owner).or_default().push(slice.slice);
+        }
+    }
+    let last = SIGNS.chars().last().unwrap_or(NOBODY);
+    let signs: BTreeMap<&str, char> =
+        of.keys().copied().zip(SIGNS.chars().chain(std::iter::repeat(last))).collect();
+    let width = of.keys().map(|host| host.len()).max().unwrap_or(0);
+
+    let mut text = format!("service {service}, {} slices\n\n", slices.len());
+    for (host, mine) in &of {
+        let share = mine.len() as f64 * 100.0 / slices.len() as f64;
+        text += &format!("  {}  {host:width$}  {:>5}  {share:5.1} %\n", signs[host], mine.len());
+    }
+    let moving: Vec<&Slice> = slices.iter().filter(|slice| moves(slice)).collect();
+    let nobody = slices.iter().filter(|slice| slice.owner.is_none()).count();
+    for (sign, count, what) in [(MOVING, moving.len(), "moving"), (NOBODY, nobody, "no owner")] {
+        if count > 0 {
+            text += &format!("  {sign}  {what:width$}  {count:>5}\n");
+        }
+    }
+    text += "\n";
+    let sign = |slice: &Slice| match &slice.owner {
+        _ if moves(slice) => MOVING,
+        Some(owner) => signs[owner.as_str()],
+        None => NOBODY,
+    };
+    for row in slices.chunks(ROW) {
+        text += &format!("{:>6}  {}\n", row[0].slice, row.iter().map(sign).collect::<String>());
+    }
+    text += "\n";
+    for (host, mine) in &of {
+        text += &folded(&format!("{host:width$}  "), &ranges(mine));
+    }
+    for slice in moving {
+        let by = match slice.claimed_by.as_slice() {
+            [] => "no host".into(),
+            hosts => hosts.join(", "),
+        };
+        let owner = slice.owner.as_deref().unwrap_or_default();
+        text += &format!("slice {} is moving to {owner}; currently served by {by}\n", slice.slice);
+    }
+    text
+}
+
+/// Whether a slice is accepted by another host than its owner, or by none yet.
+fn moves(slice: &Slice) -> bool {
+    slice.owner.is_some() && (slice.claimed_by.len() != 1 || slice.claimed_by.first() != slice.owner.as_ref())
+}
+
+/// `1 2 3 7` as `1-3`, `7`.
+fn ranges(numbers: &[u32]) -> Vec<String> {
+    let mut parts: Vec<(u32, u32)> = Vec::new();
+    for &n in numbers {
+        match parts.last_mut() {
+            Some((_, last)) if *last + 1 == n => *last = n,
+            _ => parts.push((n, n)),
+        }
+    }
+    let part = |(a, b): &(u32, u32)| if a == b { a.to_string() } else { format!("{a}-{b}") };
+    parts.iter().map(part).collect()
+}
+
+/// Words in lines, each below the first word.
+fn folded(label: &str, words: &[String]) -> String {
+    let words = [&label[..label.len() - 1]].into_iter().chain(words.iter().map(String::as_str));
+    crate::util::names::folded(words, WIDTH, label.chars().count()).join("\n") + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_become_ranges() {
+        assert_eq!(ranges(&[]), Vec::<String>::new());
+        assert_eq!(ranges(&[0, 1, 2, 5, 7, 8]), ["0-2", "5", "7-8"]);
+    }
+
+    #[test]
+    fn the_map_shows_who_owns_what_and_what_moves() {
+        let slice = |number, owner: Option<&str>, by: &[&str]| Slice {
+            slice: number,
+            owner: owner.map(String::from),
+            claimed_by: by.iter().map(|host| (*host).to_owned()).collect(),
+        };
+        let mut slices: Vec<Slice> = (0..66).map(|n| slice(n, Some("ns1"), &["ns1"])).collect();
+        slices[1] = slice(1, Some("ns2"), &["ns2"]);
+        slices[2] = slice(2, Some("ns2"), &["ns1"]);
+        slices[3] = slice(3, Some("ns2"), &[]);
+        slices[65] = slice(65, None, &[]);
+        let row = "a".repeat(60);
+        assert_eq!(
+            text("dns", &slices),
+            format!(
+                "service dns, 66 slices\n\n  a  ns1     62   93.9 %\n  b  ns2      3    4.5 %\n  *  moving      2\n  \
+                 .  no owner      1\n\n     0  ab**{row}\n    64  a.\n\nns1  0 4-64\nns2  1-3\n\
+                 slice 2 is moving to ns2; currently served by ns1\nslice 3 is moving to ns2; currently served by no host\n"
+            )
+        );
+    }
+
+    #[test]
+    fn long_lines_are_folded() {
+        let words: Vec<String> = (0..100).map(|n| format!("{}", n * 2)).collect();
+        let text = folded("ns1  ", &words);
+        assert!(text.lines().count() > 2 && text.lines().all(|line| line.len() <= WIDTH), "{text}");
+        assert!(text.lines().skip(1).all(|line| line.starts_with("     ")), "{text}");
+        assert_eq!(text.split_whitespace().skip(1).collect::<Vec<_>>(), words);
+    }
+}

@@ -1,0 +1,354 @@
+//! `onemac status`: the hosts, then the warnings with their advice (most urgent first), then the details. On a terminal, the
+//! output is cut to one screen.
+
+use std::collections::BTreeMap;
+use std::io::{self, IsTerminal};
+use std::path::Path;
+
+use ratatui::termion;
+
+use super::inspect::{sorted_status, whole_status};
+use super::{admin, backend_table};
+use crate::config::setup;
+use crate::control::messages::{Host, Status, Warning, slices};
+use crate::doctor;
+use crate::observe::conditions::{Unhealthy, codes, host_state};
+use crate::observe::summary::{Trouble, troubles, with_code};
+use crate::util::error::Result;
+use crate::util::names::{NAMES, folded, some};
+use crate::util::stdout::print_json;
+
+/// Width of a host's row in a file or a pipe.
+const WIDTH: usize = 120;
+
+/// `onemac status`.
+pub fn status(run_dir: &Path, json: bool) -> Result<()> {
+    if json {
+        return print_json(&whole_status(run_dir)?);
+    }
+    let mut status = sorted_status(run_dir)?;
+    let notes = of_servers(&status).into_iter();
+    status.notes.extend(notes.map(|note| note.code(&codes::service::SERVER_SETUP)));
+    let screen = io::stdout().is_terminal().then(termion::terminal_size).and_then(io::Result::ok);
+    print!(
+        "{}",
+        text(&status, screen.map(|(width, height)| Screen { width: width.into(), height: height.into() }))
+    );
+    Ok(())
+}
+
+/// Size of a terminal, in characters.
+#[derive(Clone, Copy)]
+struct Screen {
+    width: usize,
+    height: usize,
+}
+
+/// Warnings about servers on this host, which this program can see and the agent may not.
+fn of_servers(status: &Status) -> Vec<Warning> {
+    let definition = setup::load_definition(&status.program.config).ok();
+    let host = definition.as_ref().and_then(|definition| Some((definition, definition.host(&status.host)?)));
+    host.map_or(Vec::new(), |(definition, host)| doctor::servers(definition, host, Some(status.program.pid)))
+}
+
+fn text(s: &Status, screen: Option<Screen>) -> String {
+    let mut parts = vec![heading(s), table(s, screen)];
+    let troubles = troubles(s);
+    let lines = |trouble: &Trouble| -> Vec<String> {
+        trouble.lines().map(|what| format!("! {what}")).chain([format!("  -> {}", trouble.remedy)]).collect()
+    };
+    let code = troubles.first().map(|trouble| &trouble.code).filter(|code| !code.is_empty());
+    let hint = code.map(|code| format!("For details, run: onemac explain {code}"));
+    parts.push(troubles.iter().flat_map(lines).chain(hint).collect());
+    parts.push(details(s));
+    parts.push(servers(s));
+    parts.extend(s.notes.iter().map(|note| {
+        vec![format!("note: {}", with_code(&note.what, &note.code)), format!("  -> {}", note.advice)]
+    }));
+    parts.push(figures(s));
+    parts.retain(|lines| !lines.is_empty());
+    let lines = parts.join(&String::new());
+    let lines = match screen {
+        Some(screen) => beginning(lines.iter().flat_map(|line| broken(line, screen.width)).collect(), screen),
+        None => lines,
+    };
+    lines.into_iter().map(|line| line + "\n").collect()
+}
+
+/// Breaks a sentence that is too long between its words. Rows of tables, which have gaps, stay whole.
+fn broken(line: &str, width: usize) -> Vec<String> {
+    if line.chars().count() <= width || line.trim_start().contains("  ") {
+        return vec![line.into()];
+    }
+    folded(line.split(' '), width, 5)
+}
+
+/// The lines that fit on a screen above the next prompt, and the number of the others.
+fn beginning(lines: Vec<String>, Screen { width, height }: Screen) -> Vec<String> {
+    let rows = |line: &String| line.chars().count().div_ceil(width.max(1)).max(1);
+    let room = height.saturating_sub(1);
+    if lines.iter().map(rows).sum::<usize>() <= room {
+        return lines;
+    }
+    let mut used = 1;
+    let fits = |line: &&String| {
+        used += rows(line);
+        used <= room
+    };
+    let shown = lines.iter().take_while(fits).count();
+    let more = format!("... {} more lines; see `onemac status | less`", lines.len() - shown);
+    lines.into_iter().take(shown).chain([more]).collect()
+}
+
+fn heading(s: &Status) -> Vec<String> {
+    let vips: Vec<String> = s.vips.iter().map(ToString::to_string).collect();
+    vec![
+        format!("cluster {}  VIP {}  MAC {}", s.cluster, some(&vips), s.mac),
+        format!("host    {}  {}  {}  lease {} ms", s.host, s.state, membership(s), s.lease_ms),
+    ]
+}
+
+/// Says whether the hosts agree on the membership.
+pub fn membership(s: &Status) -> String {
+    match (&s.view.id, s.view.agreed) {
+        (None, _) => "no membership yet".into(),
+        (Some(id), true) => format!("membership agreed (view {id})"),
+        (Some(id), false) => format!("membership NOT agreed (view {id})"),
+    }
+}
+
+/// The hosts. Where they would fill a screen, this one and those that do not serve come first, and the others are counted.
+fn table(s: &Status, screen: Option<Screen>) -> Vec<String> {
+    let width = s.hosts.iter().map(|h| h.name.len()).max().unwrap_or(0).max(4);
+    let row = |host: &Host| {
+        let mark = if host.name == s.host { '*' } else { ' ' };
+        // It reports that it hears nobody, and serves nobody.
+        let is_heard = host.heard_ms.is_some_and(|ms| ms < s.expiry_ms);
+        let state = if host.state == "gone" && is_heard { "isolated" } else { host_state(&host.state) };
+        let (weight, heard) = (host.weight, heard(host, &s.host));
+        let start = format!("{mark} {:width$}  {state:8}  {weight:>6}  {heard:>9}  ", host.name);
+        let room = screen.map_or(WIDTH, |screen| screen.width).saturating_sub(start.len());
+        start + &shares(host, s.slices, room)
+    };
+    let heads =
+        format!("  {:width$}  {:8}  {:>6}  {:>9}  {:>13}", "HOST", "STATE", "WEIGHT", "LAST SEEN", "SLICES");
+    let mut hosts: Vec<&Host> = s.hosts.iter().collect();
+    let room = screen.map_or(usize::MAX, |screen| (screen.height / 2).max(3));
+    let mut others = None;
+    if hosts.len() > room {
+        hosts.sort_by_key(|host| host.state == "serving" && host.name != s.host);
+        let rest = hosts.split_off(room - 1);
+        let all_serve = rest.iter().all(|host| host.state == "serving");
+        others = Some(format!("  and {} others{}", rest.len(), if all_serve { ", all serving" } else { "" }));
+    }
+    [heads].into_iter().chain(hosts.into_iter().map(row)).chain(others).collect()
+}
+
+/// Number of slices that a host accepts, of each service, as far as there is room. Services with the same number stand together.
+fn shares(host: &Host, all: u32, room: usize) -> String {
+    let mut by_count: BTreeMap<u32, Vec<&String>> = BTreeMap::new();
+    for (service, count) in &host.slices {
+        by_count.entry(*count).or_default().push(service);
+    }
+    let mut groups: Vec<(&u32, &Vec<&String>)> = by_count.iter().rev().collect();
+    // A few services have the same order in every row; of many, the largest shares come first.
+    if host.slices.len() <= NAMES {
+        groups.sort_by_key(|(_, services)| services[0]);
+    }
+    let share = |(count, services): (&u32, &Vec<&String>)| {
+        let label = match host.slices.len() {
+            0..=1 => String::new(),
+            2..=NAMES => format!(" {}", some(services)),
+            _ if services.len() == 1 => format!(" {}", services[0]),
+            _ => format!(" {} services", services.len()),
+        };
+        format!("{count:>5} {:5.1} %{label}", f64::from(*count) * 100.0 / f64::from(all.max(1)))
+    };
+    let more = " ...";
+    let mut text = String::new();
+    for share in groups.into_iter().map(share) {
+        if !text.is_empty() && text.len() + share.len() + more.len() > room {
+            return text + more;
+        }
+        text += &share;
+    }
+    text
+}
+
+/// Time since a host was last heard.
+pub fn heard(host: &Host, me: &str) -> String {
+    match host.heard_ms {
+        _ if host.name == me => "-".into(),
+        None => "never".into(),
+        Some(ms) if ms < 10_000 => format!("{ms} ms"),
+        Some(ms) => format!("{} s", ms / 1000),
+    }
+}
+
+/// Moves, what operators have taken out, and why hosts do not serve, unless a warning says it.
+pub fn details(s: &Status) -> Vec<String> {
+    // A host that joins takes nothing yet.
+    let moves = s.services.iter().filter(|service| service.unsettled > 0 && s.state != "joining");
+    let moves = moves.map(|service| {
+        format!("service {}: handing over {} to or from {}", service.name, slices(service.unsettled), s.host)
+    });
+    let of_host = |host: &Host| {
+        let drained = match host.drained.len() {
+            0 => None,
+            all if all == s.services.len() => Some(format!("{} is drained (all services)", host.name)),
+            _ => Some(format!("{} is drained ({})", host.name, some(&host.drained))),
+        };
+        let left = (host.connections > 0).then(|| {
+            let of = format!("{} that it has handed over", slices(host.moving));
+            format!("{}: {}", host.name, admin::left(host.connections, &of, Some(host.oldest_s.into())))
+        });
+        drained.into_iter().chain(left)
+    };
+    moves.chain(s.hosts.iter().flat_map(of_host)).chain(not_serving(s)).collect()
+}
+
+/// Hosts that serve none of a service, with the reasons.
+fn not_serving(s: &Status) -> Vec<String> {
+    let mut reasons: Vec<((String, String), Vec<&str>)> = Vec::new();
+    let mut tell = |service, host: &str, why: &str| {
+        let reason = (host.to_owned(), why.to_owned());
+        match reasons.iter_mut().find(|(known, _)| *known == reason) {
+            Some((_, services)) => services.push(service),
+            None => reasons.push((reason, vec![service])),
+        }
+    };
+    let warned = |service: &String, host: &String| {
+        let about = s.warnings.iter().filter_map(|warning| warning.about.as_ref());
+        about.clone().any(|it| it.service.as_ref() == Some(service) && it.on.as_ref() == Some(host))
+    };
+    for service in &s.services {
+        for host in s.hosts.iter().filter(|h| h.alive && !h.drained.contains(&service.name)) {
+            let standing = host.services.get(&service.name);
+            let takes_part = host.state == "serving" || host.state == "draining";
+            if let Some(why) = standing.and_then(|standing| standing.why.as_ref()).filter(|_| takes_part)
+                && !warned(&service.name, &host.name)
+            {
+                tell(&service.name, &host.name, why);
+            }
+        }
+        if let Some(seconds) = service.held_out_s.filter(|_| service.owned == 0) {
+            let why = match service.why.as_deref().map(Unhealthy::decode) == Some(Unhealthy::PreemptDelay) {
+                true => format!("`preempt_delay` expires in {seconds} s"),
+                false => format!("the health check is flapping; held down for another {seconds} s"),
+            };
+            tell(&service.name, &s.host, &why);
+        }
+    }
+    let line = |((host, why), services): ((String, String), Vec<&str>)| match services.len() {
+        all if all > 1 && all == s.services.len() => format!("{host}: {why}"),
+        _ => format!("{} on {host}: {why}", some(&services)),
+    };
+    reasons.into_iter().map(line).collect()
+}
+
+/// Real servers of director mode.
+fn servers(s: &Status) -> Vec<String> {
+    let forwarded: Vec<_> = s.services.iter().filter(|service| !service.backends.is_empty()).collect();
+    if forwarded.is_empty() {
+        return Vec::new();
+    }
+    let table = backend_table::table(&forwarded);
+    let by = forwarded
+        .iter()
+        .filter_map(|s| Some(format!("  {} is forwarded by {}", s.name, s.forwarded_by.as_ref()?)));
+    table.lines().map(str::to_owned).chain(by).collect()
+}
+
+fn figures(s: &Status) -> Vec<String> {
+    let dropped =
+        s.xdp_dropped.map(|n| format!("XDP {}: dropped {n} packets that belong to other hosts", s.xdp));
+    let table = s.conntrack.filter(|table| table.count > 0);
+    let tracked =
+        table.map(|table| format!("conntrack: {} of {} entries in use on this host", table.count, table.max));
+    dropped.into_iter().chain(tracked).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::messages::{Problem, Service, Standing, example};
+    use crate::observe::conditions::{Condition, Failover};
+
+    const SMALL: Screen = Screen { width: 80, height: 24 };
+
+    /// Two hosts with 64 services, all ill for reasons that differ in the port, as the agent tells it.
+    fn all_unhealthy() -> Status {
+        let mut status = example();
+        let service = status.services.remove(0);
+        for number in 0..64 {
+            let name = format!("service-{number:02}");
+            status.services.push(Service { name: name.clone(), ..service.clone() });
+            for host in &mut status.hosts {
+                host.slices.insert(name.clone(), 341 + number % 5);
+                let why = format!("192.0.2.53:{}/tcp: connection refused (1 more failed)", 8000 + number);
+                let standing =
+                    Standing { eligible: true, healthy: false, why: Some(why.clone()), moving: None };
+                host.services.insert(name.clone(), standing);
+                let (service, host, failover) = (name.clone(), host.name.clone(), Failover::NoHealthyHost);
+                let condition = Condition::ServiceUnhealthy { service, host, reason: why, failover };
+                status.warnings.push(Problem::from(condition).into());
+            }
+        }
+        status
+    }
+
+    #[test]
+    fn many_unhealthy_services_are_summarised() {
+        let mut status = all_unhealthy();
+        status.hosts[1].drained = status.services.iter().map(|service| service.name.clone()).collect();
+        let text = text(&status, Some(SMALL));
+        assert!(text.lines().count() < 20, "{text}");
+        for line in [
+            "! services service-00, service-01, service-02 and 61 others are unhealthy on a,",
+            "     b: connection refused [service-unhealthy]",
+            "  -> no host is healthy, so clients still go to the unhealthy hosts; fix the",
+            "For details, run: onemac explain service-unhealthy",
+            "b is drained (all services)",
+        ] {
+            assert!(text.lines().any(|it| it == line), "{line} is missing in\n{text}");
+        }
+        assert!(text.contains("  512  50.0 % dns ..."), "{text}");
+        assert_eq!(text.matches("refused").count(), 1, "each fact once:\n{text}");
+    }
+
+    #[test]
+    fn a_few_services_have_the_same_order_on_every_host() {
+        let of = |default, web| {
+            let slices = [("default".to_owned(), default), ("web".to_owned(), web)].into();
+            shares(&Host { slices, ..example().hosts.remove(0) }, 1024, WIDTH)
+        };
+        assert_eq!(of(342, 512), "  342  33.4 % default  512  50.0 % web");
+        assert_eq!(of(341, 0), "  341  33.3 % default    0   0.0 % web");
+    }
+
+    #[test]
+    fn hosts_and_the_worst_fault_are_always_on_the_screen() {
+        let mut status = all_unhealthy();
+        let host = status.hosts[0].clone();
+        status.hosts = (0..60).map(|n| Host { name: format!("h{n}"), ..host.clone() }).collect();
+        status.hosts[50].state = "gone".into();
+        for n in 0..40 {
+            status.warnings.insert(0, Warning::new(format!("fault {n}"), format!("remedy {n}")));
+        }
+        let text = text(&status, Some(SMALL));
+        let rows: usize = text.lines().map(|line| line.len().div_ceil(80).max(1)).sum();
+        assert!(rows < 24, "{rows} rows:\n{text}");
+        for words in [
+            "  h50   down",
+            "  and 49 others, all serving",
+            "service-00, ",
+            "-> no host is healthy",
+            "more lines; ",
+        ] {
+            assert!(text.contains(words), "{words} is missing in\n{text}");
+        }
+        let whole = super::text(&status, None);
+        assert!(whole.contains("  345  33.7 % 12 services  344  33.6 % 13 services ..."), "{whole}");
+        assert!(whole.contains("fault 39") && whole.contains("h59"), "{whole}");
+    }
+}

@@ -1,0 +1,154 @@
+//! State of the screen, and its changes by keys.
+
+use ratatui::termion::event::Key;
+
+use crate::control::messages::{AdminCommand, CommandRequest, Host, Status};
+use crate::observe::events::Event;
+use crate::observe::traffic::Rates;
+use crate::util::error::Result;
+
+/// Number of events that are kept.
+const EVENTS: usize = 100;
+
+pub struct Board {
+    /// Last status from the agent.
+    pub status: Status,
+    /// Packets a second by this host's service device; `None` before the second reading.
+    pub rates: Option<Rates>,
+    /// The last events, the newest at the end.
+    pub events: Vec<Event>,
+    /// Reason why no newer status has come.
+    pub silence: Option<String>,
+    /// The host that commands are for.
+    pub chosen: usize,
+    pub mode: Mode,
+    /// Result of the last command.
+    pub said: Option<String>,
+    pub colours: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Mode {
+    Watching,
+    /// A weight is being typed.
+    Weighing(String),
+    /// A command waits for a confirmation.
+    Asking(String, CommandRequest),
+}
+
+/// Action that a key asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Choice {
+    Quit,
+    Carry(CommandRequest),
+}
+
+impl Board {
+    pub fn new(status: Status, colours: bool) -> Self {
+        let chosen = status.hosts.iter().position(|host| host.name == status.host).unwrap_or(0);
+        Board {
+            status,
+            rates: None,
+            events: Vec::new(),
+            silence: None,
+            chosen,
+            mode: Mode::Watching,
+            said: None,
+            colours,
+        }
+    }
+
+    pub fn update(&mut self, status: Result<Status>, rates: Option<Rates>) {
+        self.rates = rates;
+        match status {
+            Ok(status) => {
+                let name = self.host().map(|host| host.name.clone());
+                self.chosen =
+                    status.hosts.iter().position(|host| Some(&host.name) == name.as_ref()).unwrap_or(0);
+                self.status = status;
+                self.silence = None;
+            }
+            Err(error) => self.silence = Some(error.to_string()),
+        }
+    }
+
+    /// Adds newer events; as many are kept as a screen may show.
+    pub fn tell(&mut self, events: Vec<Event>) {
+        self.events.extend(events);
+        let surplus = self.events.len().saturating_sub(EVENTS);
+        self.events.drain(..surplus);
+    }
+
+    pub fn say(&mut self, text: String) {
+        self.said = Some(text);
+    }
+
+    /// The chosen host.
+    pub fn host(&self) -> Option<&Host> {
+        self.status.hosts.get(self.chosen)
+    }
+
+    pub fn press(&mut self, key: Key) -> Option<Choice> {
+        if key == Key::Ctrl('c') {
+            return Some(Choice::Quit);
+        }
+        match std::mem::replace(&mut self.mode, Mode::Watching) {
+            Mode::Watching => self.command(key),
+            Mode::Weighing(mut typed) => {
+                match key {
+                    Key::Char(digit @ '0'..='9') if typed.len() < 3 => typed.push(digit),
+                    Key::Backspace => drop(typed.pop()),
+                    Key::Char('\n') => {
+                        self.weigh(&typed);
+                        return None;
+                    }
+                    Key::Esc | Key::Char('q') => return None,
+                    _ => {}
+                }
+                self.mode = Mode::Weighing(typed);
+                None
+            }
+            Mode::Asking(_, request) => (key == Key::Char('y')).then_some(Choice::Carry(request)),
+        }
+    }
+
+    fn command(&mut self, key: Key) -> Option<Choice> {
+        self.said = None;
+        let last = self.status.hosts.len().saturating_sub(1);
+        match key {
+            Key::Char('q') | Key::Esc => return Some(Choice::Quit),
+            Key::Up | Key::Char('k') => self.chosen = self.chosen.saturating_sub(1),
+            Key::Down | Key::Char('j') => self.chosen = (self.chosen + 1).min(last),
+            Key::Home => self.chosen = 0,
+            Key::End => self.chosen = last,
+            Key::Char('d') => self.ask(
+                |host| format!("Drain {host}? New clients go to other hosts; connections are kept."),
+                AdminCommand::Drain { service: None },
+            ),
+            Key::Char('r') => self.ask(
+                |host| format!("Resume {host}? It will accept new clients again."),
+                AdminCommand::Resume { service: None },
+            ),
+            Key::Char('w') => self.mode = Mode::Weighing(String::new()),
+            _ => {}
+        }
+        None
+    }
+
+    fn weigh(&mut self, typed: &str) {
+        match typed.parse() {
+            Ok(weight @ 0..=100) => self.ask(
+                |host| format!("Set the weight of {host} to {weight}? Clients will be rebalanced."),
+                AdminCommand::Weight { weight },
+            ),
+            _ => self.say(format!("the weight must be a number from 0 to 100, not `{typed}`")),
+        }
+    }
+
+    fn ask(&mut self, question: impl FnOnce(&str) -> String, command: AdminCommand) {
+        if let Some(host) = self.host().map(|host| host.name.clone()) {
+            let question = question(&host);
+            self.mode = Mode::Asking(question, CommandRequest { host: Some(host), command });
+        }
+    }
+}

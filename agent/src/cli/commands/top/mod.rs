@@ -1,0 +1,165 @@
+//! `onemac top`: the cluster live in the terminal, with keys for an operator's most frequent commands.
+//!
+//! The screen never waits: a thread asks the agent, and another carries out each command. The effects of keys are in
+//! `board`, the text of the screen in `view`; neither knows a terminal.
+
+mod board;
+mod view;
+
+use std::io::{self, IsTerminal};
+use std::panic::{self, AssertUnwindSafe};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::thread;
+use std::time::Duration;
+
+use nix::sys::signal::{SigHandler, Signal, signal};
+use ratatui::Terminal;
+use ratatui::backend::TermionBackend;
+use ratatui::termion::event::Key;
+use ratatui::termion::input::TermRead;
+use ratatui::termion::raw::IntoRawMode;
+use ratatui::termion::screen::IntoAlternateScreen;
+
+use self::board::{Board, Choice};
+use super::{admin, inspect};
+use crate::control::messages::Status;
+use crate::observe::events::Event;
+use crate::observe::traffic::{Rates, Traffic};
+use crate::util::error::{Failure, Result};
+
+/// Interval at which the agent is asked.
+const EVERY: Duration = Duration::from_millis(500);
+/// Time within which a new size of the terminal, or a signal, is noticed.
+const TURN: Duration = Duration::from_millis(200);
+
+/// Messages of the threads to the screen.
+enum News {
+    Key(Key),
+    Status(Box<Result<Status>>, Option<Rates>),
+    Events(Vec<Event>),
+    /// Result of a command.
+    Said(String),
+}
+
+/// Set by a signal that ends the program.
+static ENDED: AtomicBool = AtomicBool::new(false);
+
+/// `onemac top`.
+pub fn top(run_dir: &Path) -> Result<()> {
+    // Asked first, so that a missing agent is reported in an ordinary line of text.
+    let first: Status = inspect::ask(run_dir, "/status")?;
+    let dumb = std::env::var("TERM").is_ok_and(|term| term == "dumb") || std::env::var_os("TERM").is_none();
+    if dumb || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
+        return Err(Failure::failed(
+            "`onemac top` needs an interactive terminal (TERM is unset or `dumb`, or input or output is redirected); use \
+             `onemac status` instead",
+        ));
+    }
+    let colours = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+    let mut board = Board::new(first, colours);
+    end_in_order();
+    let (tell, news) = mpsc::channel();
+    watch(run_dir.to_owned(), tell.clone());
+    read_keys(tell.clone());
+    // The message of a panic would be lost with the screen on which it is written.
+    static PANIC: Mutex<String> = Mutex::new(String::new());
+    panic::set_hook(Box::new(|panic| {
+        if let Ok(mut said) = PANIC.lock() {
+            *said = panic.to_string();
+        }
+    }));
+    // The terminal is restored when this returns, also after a panic.
+    let shown = panic::catch_unwind(AssertUnwindSafe(|| show(&mut board, &news, &tell, run_dir)));
+    match shown {
+        Ok(shown) => shown.map_err(|e| failed!("cannot write to the terminal: {e}")),
+        Err(_) => {
+            let said = PANIC.lock().map(|said| said.clone()).unwrap_or_default();
+            Err(failed!("`onemac top` crashed (the agent is not affected): {said}"))
+        }
+    }
+}
+
+/// Handles signals, so that they too leave the terminal as it was.
+fn end_in_order() {
+    extern "C" fn end(_: nix::libc::c_int) {
+        ENDED.store(true, Ordering::Relaxed);
+    }
+    for ending in [Signal::SIGTERM, Signal::SIGHUP, Signal::SIGINT] {
+        // SAFETY: the handler only stores to an atomic.
+        let _ = unsafe { signal(ending, SigHandler::Handler(end)) };
+    }
+}
+
+fn watch(run_dir: PathBuf, tell: Sender<News>) {
+    thread::spawn(move || {
+        let mut traffic = Traffic::default();
+        let mut after = 0;
+        loop {
+            let question = format!("/events?after={after}&wait=false");
+            let events: Vec<Event> = inspect::ask(&run_dir, &question).unwrap_or_default();
+            after = events.last().map_or(after, |event| event.id);
+            if tell.send(News::Events(events)).is_err() {
+                return;
+            }
+            let status = inspect::sorted_status(&run_dir);
+            let rates = status.as_ref().ok().and_then(|status| traffic.read(status));
+            if tell.send(News::Status(Box::new(status), rates)).is_err() {
+                return;
+            }
+            thread::sleep(EVERY);
+        }
+    });
+}
+
+fn read_keys(tell: Sender<News>) {
+    thread::spawn(move || {
+        for key in io::stdin().keys().map_while(io::Result::ok) {
+            if tell.send(News::Key(key)).is_err() {
+                return;
+            }
+        }
+        // No more keys can come.
+        ENDED.store(true, Ordering::Relaxed);
+    });
+}
+
+fn show(board: &mut Board, news: &Receiver<News>, tell: &Sender<News>, run_dir: &Path) -> io::Result<()> {
+    let screen = io::stdout().into_raw_mode()?.into_alternate_screen()?;
+    let mut terminal = Terminal::new(TermionBackend::new(screen))?;
+    while !ENDED.load(Ordering::Relaxed) {
+        // `draw` reads the size of the terminal each time.
+        terminal.draw(|frame| view::draw(frame, board))?;
+        let key = match news.recv_timeout(TURN) {
+            Ok(News::Status(status, rates)) => {
+                board.update(*status, rates);
+                continue;
+            }
+            Ok(News::Events(events)) => {
+                board.tell(events);
+                continue;
+            }
+            Ok(News::Said(text)) => {
+                board.say(text);
+                continue;
+            }
+            Ok(News::Key(key)) => key,
+            Err(RecvTimeoutError::Timeout) => continue,
+            Err(RecvTimeoutError::Disconnected) => break,
+        };
+        match board.press(key) {
+            None => {}
+            Some(Choice::Quit) => break,
+            Some(Choice::Carry(request)) => {
+                let (run_dir, tell) = (run_dir.to_owned(), tell.clone());
+                thread::spawn(move || {
+                    let said = admin::send(&run_dir, "/order", &request);
+                    tell.send(News::Said(said.unwrap_or_else(|error| error.to_string())))
+                });
+            }
+        }
+    }
+    Ok(())
+}

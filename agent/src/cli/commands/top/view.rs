@@ -1,0 +1,152 @@
+//! Text of the screen: plain ASCII, and nothing is told by a colour alone.
+
+use ratatui::Frame;
+use ratatui::layout::{Constraint, Layout};
+use ratatui::style::{Color, Modifier, Style};
+use ratatui::text::{Line, Span};
+use ratatui::widgets::{Paragraph, Wrap};
+
+use super::board::{Board, Mode};
+use crate::cli::commands::status;
+use crate::control::messages::{Host, Status};
+use crate::observe::conditions::host_state;
+use crate::observe::events::{Event, Level};
+use crate::observe::summary::troubles;
+
+/// The smallest screen that anything useful fits on.
+const SMALLEST: (u16, u16) = (40, 8);
+/// Width from which events stand beside the warnings.
+const WIDE: u16 = 130;
+/// The widest bar of a share.
+const BAR: usize = 20;
+
+pub fn draw(frame: &mut Frame, board: &Board) {
+    let area = frame.area();
+    if area.width < SMALLEST.0 || area.height < SMALLEST.1 {
+        return frame.render_widget(Paragraph::new("terminal too small; press q to quit"), area);
+    }
+    let status = &board.status;
+    // At least half of the screen is for warnings.
+    let hosts = (status.hosts.len() as u16 + 1).min((area.height - 4) / 2);
+    let [head, table, rest, foot] = Layout::vertical([
+        Constraint::Length(3),
+        Constraint::Length(hosts),
+        Constraint::Fill(1),
+        Constraint::Length(1),
+    ])
+    .areas(area);
+    frame.render_widget(Paragraph::new(heading(board)), head);
+    frame.render_widget(Paragraph::new(rows(board, usize::from(hosts) - 1, area.width)), table);
+    let rest = match area.width >= WIDE {
+        false => rest,
+        true => {
+            let [left, right] = Layout::horizontal([Constraint::Fill(1); 2]).spacing(2).areas(rest);
+            frame.render_widget(Paragraph::new(events(board)).wrap(Wrap { trim: false }), right);
+            left
+        }
+    };
+    frame.render_widget(Paragraph::new(details(board)).wrap(Wrap { trim: false }), rest);
+    frame.render_widget(Paragraph::new(footing(board)), foot);
+}
+
+fn heading(board: &Board) -> Vec<Line<'static>> {
+    let status = &board.status;
+    let vips: Vec<String> = status.vips.iter().map(ToString::to_string).collect();
+    let view = status::membership(status);
+    let second = match &board.silence {
+        Some(why) => format!("AGENT NOT RESPONDING, data is stale: {why}"),
+        None => format!("host {} ({})  {view}  lease {} ms", status.host, status.state, status.lease_ms),
+    };
+    let bold = Style::new().add_modifier(Modifier::BOLD);
+    let mut lines = vec![
+        Line::styled(format!("cluster {}  VIP {}", status.cluster, vips.join(" ")), bold),
+        Line::styled(second, if board.silence.is_some() { bold } else { Style::new() }),
+    ];
+    lines.extend(board.rates.map(|rates| Line::raw(format!("{}: {rates}", status.device))));
+    lines
+}
+
+/// The hosts, as many as there is room for, the chosen one among them.
+fn rows(board: &Board, room: usize, width: u16) -> Vec<Line<'static>> {
+    let status = &board.status;
+    let name = status.hosts.iter().map(|host| host.name.len()).max().unwrap_or(0).clamp(4, 16);
+    let heading = format!("  {:name$}  {:8}  WEIGHT LAST SEEN   SHARE", "HOST", "STATE");
+    let from = (board.chosen + 1).saturating_sub(room);
+    let mut lines = vec![Line::styled(heading, Style::new().add_modifier(Modifier::BOLD))];
+    for (number, host) in status.hosts.iter().enumerate().skip(from).take(room) {
+        let mark = if number == board.chosen { '>' } else { ' ' };
+        let shown: String = host.name.chars().take(name).collect();
+        let heard = status::heard(host, &status.host);
+        let text = format!(
+            "{mark} {shown:name$}  {:8}  {:>6}  {heard:>8}   {}",
+            host_state(&host.state),
+            host.weight,
+            share(host, status)
+        );
+        let mut style = match (host.alive, host.state.as_str()) {
+            _ if !board.colours => Style::new(),
+            (false, _) => Style::new().fg(Color::Red),
+            (true, "serving") => Style::new(),
+            (true, _) => Style::new().fg(Color::Yellow),
+        };
+        if number == board.chosen {
+            style = style.add_modifier(Modifier::REVERSED);
+        }
+        lines.push(Line::styled(format!("{text:0$}", usize::from(width)), style));
+    }
+    lines
+}
+
+/// The share of all slices of all services.
+fn share(host: &Host, status: &Status) -> String {
+    let part = status.share(host);
+    let bar = "#".repeat((part * BAR as f64).round() as usize);
+    format!("{:5.1} % {bar}", part * 100.0)
+}
+
+/// Returns the lines below the table: faults, the worst first, then moves, drained hosts and hosts that do not serve.
+fn details(board: &Board) -> Vec<Line<'static>> {
+    let mut lines = vec![Line::default()];
+    let bad = if board.colours { Style::new().fg(Color::Red) } else { Style::new() };
+    for trouble in troubles(&board.status) {
+        let what = trouble.lines();
+        lines.extend(what.map(|what| Line::styled(format!("! {what}"), bad.add_modifier(Modifier::BOLD))));
+        lines.push(Line::raw(format!("  -> {}", trouble.remedy)));
+    }
+    lines.extend(status::details(&board.status).into_iter().map(Line::raw));
+    if lines.len() == 1 {
+        lines.push(Line::raw("no warnings, no handovers in progress"));
+    }
+    lines
+}
+
+/// The last events, the newest first.
+fn events(board: &Board) -> Vec<Line<'static>> {
+    let line = |event: &Event| {
+        let mark = if event.level == Level::Warning { '!' } else { ' ' };
+        let host = if event.text.contains(&event.host) { String::new() } else { format!("{}: ", event.host) };
+        Line::raw(format!("{} {mark} {host}{}", event.time.get(11..19).unwrap_or_default(), event.text))
+    };
+    [Line::default()].into_iter().chain(board.events.iter().rev().map(line)).collect()
+}
+
+fn footing(board: &Board) -> Line<'static> {
+    let reversed = Style::new().add_modifier(Modifier::REVERSED);
+    let host = board.host().map(|host| host.name.clone()).unwrap_or_default();
+    match &board.mode {
+        Mode::Asking(question, _) => {
+            Line::from(vec![Span::styled("y/n", reversed), Span::raw(format!(" {question}"))])
+        }
+        Mode::Weighing(typed) => Line::raw(format!("New weight of {host}, 0 to 100: {typed}_  (Enter, Esc)")),
+        Mode::Watching => match &board.said {
+            Some(said) => {
+                let said = said.lines().next().unwrap_or_default();
+                Line::raw(format!("{said}   (d drain, r resume, w weight, q quit)"))
+            }
+            None => Line::raw("up/down select host   d drain   r resume   w weight   q quit"),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests;

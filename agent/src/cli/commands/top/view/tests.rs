@@ -1,0 +1,209 @@
+//! The screen in the states that an operator meets.
+
+use ratatui::Terminal;
+use ratatui::backend::TestBackend;
+use ratatui::termion::event::Key;
+use serde_json::{Value, json};
+
+use super::super::board::Choice;
+use super::*;
+use crate::control::messages::{AdminCommand, CommandRequest};
+use crate::observe::events::{Events, Kind, News};
+use crate::observe::traffic::Rates;
+use crate::util::error::Failure;
+
+/// Three hosts as `ns1` sees them. `edit` changes the status to the state under test.
+fn status(edit: impl FnOnce(&mut Value)) -> Status {
+    let host = |name: &str, slices: u32| {
+        json!({ "name": name, "state": "serving", "alive": true, "weight": 1, "heard_ms": 40,
+                "slices": { "default": slices } })
+    };
+    let mut status = json!({
+        "cluster": "ns-ams", "host": "ns1", "state": "serving", "view": { "id": "234cd0c7", "agreed": true },
+        "lease_ms": 624, "hosts": [host("ns1", 342), host("ns2", 341), host("ns3", 341)],
+        "services": [{ "name": "default", "mode": "shared", "owned": 342, "moving": 0, "healthy": true }],
+        "problems": [], "incarnation": 1, "run": 1, "definition": "01020304", "staged": null, "moving": [],
+        "slices": 1024, "mac": "02:bf:c0:00:02:35", "vips": ["192.0.2.53", "2001:db8::53"]
+    });
+    edit(&mut status);
+    serde_json::from_value(status).unwrap()
+}
+
+fn warned(status: &mut Value, what: &str, advice: &str) {
+    status["warnings"] = json!([{ "what": what, "do": advice }]);
+}
+
+fn screen(board: &Board, width: u16, height: u16) -> Vec<String> {
+    let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
+    terminal.draw(|frame| draw(frame, board)).unwrap();
+    let buffer = terminal.backend().buffer();
+    let row = |y| (0..width).map(|x| buffer[(x, y)].symbol()).collect::<String>().trim_end().to_owned();
+    (0..height).map(row).collect()
+}
+
+/// Returns the screen of 80 columns and 24 lines, and asserts that it has all these words.
+fn shows(board: &Board, words: &[&str]) -> String {
+    let text = screen(board, 80, 24).join("\n");
+    for word in words {
+        assert!(text.contains(word), "{word:?} is not on the screen:\n{text}");
+    }
+    assert!(text.is_ascii(), "{text}");
+    text
+}
+
+#[test]
+fn healthy_cluster() {
+    let text = shows(&Board::new(status(|_| {}), false), &["no warnings", "q quit"]);
+    let lines: Vec<&str> = text.lines().take(8).collect();
+    assert_eq!(
+        lines,
+        [
+            "cluster ns-ams  VIP 192.0.2.53 2001:db8::53",
+            "host ns1 (serving)  membership agreed (view 234cd0c7)  lease 624 ms",
+            "",
+            "  HOST  STATE     WEIGHT LAST SEEN   SHARE",
+            "> ns1   serving        1         -    33.4 % #######",
+            "  ns2   serving        1     40 ms    33.3 % #######",
+            "  ns3   serving        1     40 ms    33.3 % #######",
+            "",
+        ]
+    );
+}
+
+#[test]
+fn one_host_is_down() {
+    let board = Board::new(
+        status(|s| {
+            s["hosts"][1]["alive"] = json!(false);
+            s["hosts"][1]["state"] = json!("gone");
+            s["hosts"][1]["heard_ms"] = json!(12_000);
+            s["hosts"][1]["slices"] = json!({});
+            warned(s, "host ns2 is down: no heartbeat for 12 s", "check that machine");
+        }),
+        true,
+    );
+    shows(
+        &board,
+        &["  ns2   down           1      12 s     0.0 %", "! host ns2 is down", "-> check that machine"],
+    );
+}
+
+#[test]
+fn one_host_is_draining() {
+    let board = Board::new(
+        status(|s| {
+            s["hosts"][2]["state"] = json!("draining");
+            s["hosts"][2]["drained"] = json!(["default"]);
+            s["hosts"][2]["moving"] = json!(341);
+            s["hosts"][2]["connections"] = json!(3);
+            s["services"][0]["unsettled"] = json!(17);
+        }),
+        false,
+    );
+    shows(
+        &board,
+        &[
+            "ns3   draining",
+            "service default: handing over 17 slices",
+            "ns3 is drained (all services)",
+            "ns3: 3 connections left",
+        ],
+    );
+}
+
+#[test]
+fn warnings_and_disagreement_are_shown() {
+    for (what, agreed) in [
+        ("host ns2 is down: no heartbeat for 7 s", true),
+        ("ns2 is running with a different configuration", false),
+        ("messages from ns2 fail authentication", true),
+        ("eth0 has received no traffic from any other machine", true),
+    ] {
+        let board = Board::new(
+            status(|s| {
+                s["view"]["agreed"] = json!(agreed);
+                warned(s, what, "look there");
+            }),
+            false,
+        );
+        let text = shows(&board, &[what.split(":").next().unwrap_or(what), "look there"]);
+        assert_eq!(text.contains("NOT agreed"), !agreed, "{text}");
+    }
+}
+
+#[test]
+fn stale_status_is_kept_and_marked() {
+    let mut board = Board::new(status(|_| {}), false);
+    board.update(Err(Failure::NoAgent("no agent".into())), None);
+    shows(&board, &["NOT RESPONDING", "no agent", "ns3   serving"]);
+    let rates = Rates { received: 1200.0, accepted: Some(300.0), sent: 70.4, dropped: Some(800.0) };
+    board.update(Ok(status(|s| s["device"] = json!("eth0"))), Some(rates));
+    let text = shows(&board, &["eth0: 1200 packets/s in, 300 accepted, 70 out, 800 dropped by XDP"]);
+    assert!(!text.contains("NOT RESPONDING"));
+}
+
+#[test]
+fn the_chosen_host_is_always_seen() {
+    let many = |s: &mut Value| {
+        let first = s["hosts"][0].clone();
+        let host = |n: usize| {
+            let mut host = first.clone();
+            host["name"] = json!(format!("ns{n}"));
+            host
+        };
+        s["hosts"] = (1..=64).map(host).collect();
+    };
+    let mut board = Board::new(status(many), false);
+    board.press(Key::End);
+    shows(&board, &["> ns64"]);
+    board.press(Key::Home);
+    shows(&board, &["> ns1 "]);
+    for (width, height) in [(1, 1), (40, 8), (41, 9), (300, 100), (39, 8), (80, 7)] {
+        screen(&board, width, height);
+    }
+}
+
+#[test]
+fn a_wide_terminal_shows_events_too() {
+    let mut board = Board::new(status(|_| {}), false);
+    let log = Events::new("ns-ams", "ns1");
+    for n in 0..200 {
+        log.keep(News::warning(Kind::Warning, format!("fault {n}")));
+    }
+    board.tell(log.after(0));
+    let wide = screen(&board, 140, 24).join("\n");
+    assert!(wide.contains("! ns1: fault 199") && wide.contains("no warnings"), "{wide}");
+    assert!(!shows(&board, &[]).contains("fault"));
+}
+
+#[test]
+fn commands_need_confirmation() {
+    let mut board = Board::new(status(|_| {}), false);
+    board.press(Key::Down);
+    assert_eq!(board.press(Key::Char('d')), None);
+    shows(&board, &["y/n Drain ns2?"]);
+    assert_eq!(board.press(Key::Char('n')), None);
+    shows(&board, &["q quit"]);
+    board.press(Key::Char('d'));
+    let drain = CommandRequest { host: Some("ns2".into()), command: AdminCommand::Drain { service: None } };
+    assert_eq!(board.press(Key::Char('y')), Some(Choice::Carry(drain)));
+    board.say("ns2 is drained".into());
+    shows(&board, &["ns2 is drained"]);
+
+    for key in ['w', '3', '0', 'x', '7'] {
+        assert_eq!(board.press(Key::Char(key)), None);
+    }
+    board.press(Key::Backspace);
+    shows(&board, &["New weight of ns2, 0 to 100: 30_"]);
+    board.press(Key::Char('\n'));
+    shows(&board, &["y/n Set the weight of ns2 to 30?"]);
+    let weight = CommandRequest { host: Some("ns2".into()), command: AdminCommand::Weight { weight: 30 } };
+    assert_eq!(board.press(Key::Char('y')), Some(Choice::Carry(weight)));
+
+    for key in ['w', '9', '0', '0'] {
+        board.press(Key::Char(key));
+    }
+    assert_eq!(board.press(Key::Char('\n')), None);
+    shows(&board, &["not `900`"]);
+    assert_eq!(board.press(Key::Char('q')), Some(Choice::Quit));
+}

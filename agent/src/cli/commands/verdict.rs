@@ -1,0 +1,99 @@
+//! `onemac status --check`: whether this host serves, in one line and an exit code.
+
+use std::path::Path;
+
+use super::inspect::{ask, known_service};
+use crate::control::messages::{Service, Status};
+use crate::util::error::{Failure, Result};
+use crate::util::names::some;
+
+/// Maximum length of a disagreement that is only one host's death or start, in expiries.
+const EXPIRIES: u64 = 2;
+
+/// Prints whether this host serves that service, or any; an error if it does not.
+pub fn check(run_dir: &Path, service: Option<&str>) -> Result<()> {
+    // Monitoring reads standard output, also after an error.
+    let status: Status = ask(run_dir, "/status").inspect_err(|why| println!("{why}"))?;
+    known_service(&status, service)?;
+    let (line, code) = match verdict(&status, service) {
+        Ok(line) => (line, Ok(())),
+        Err(line) => (line, Err(Failure::Told)),
+    };
+    println!("{line}");
+    code
+}
+
+/// One line with the services of this host, or the reason why it does not serve.
+fn verdict(status: &Status, service: Option<&str>) -> std::result::Result<String, String> {
+    let host = &status.host;
+    let asked = || status.services.iter().filter(|s| service.is_none_or(|name| s.name == name));
+    let served: Vec<&Service> = asked().filter(|s| s.owned > 0).collect();
+    let what = service.unwrap_or("anything");
+    match status {
+        s if s.state != "serving" && s.state != "draining" => {
+            Err(format!("{host} does not serve {what}: it is {}", s.state))
+        }
+        s if s.lease_ms == 0 => Err(format!("{host} does not serve {what}: its lease has expired")),
+        s if s.view.disagreed_ms > EXPIRIES * s.expiry_ms => Err(format!(
+            "{host} has not agreed with the other hosts on the membership for {} ms",
+            s.view.disagreed_ms
+        )),
+        s if served.is_empty() => {
+            let me = s.hosts.iter().find(|h| h.name == *host);
+            let why = asked().find_map(|s| me?.services.get(&s.name)?.why.clone());
+            let why = why.map(|why| format!(": {why}")).unwrap_or_default();
+            Err(format!("{host} does not serve {what}{why}"))
+        }
+        _ if let Some((service, who)) = served.iter().find_map(|s| Some((s, s.last_resort.as_ref()?))) => {
+            let name = &service.name;
+            Err(format!(
+                "{host} serves {name}, but too few of its real servers are healthy: new connections go to {who}"
+            ))
+        }
+        s => {
+            let share = |service: &&Service| format!("{} {} of {}", service.name, service.owned, s.slices);
+            Ok(format!("{host} serves {} slices", some(&served.iter().map(share).collect::<Vec<_>>())))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn status(change: &str) -> Status {
+        let mut status = serde_json::json!({
+            "cluster": "c", "host": "a", "state": "serving", "view": {"id": "1", "agreed": true, "disagreed_ms": 0},
+            "lease_ms": 500, "expiry_ms": 870, "problems": [], "incarnation": 1, "run": 1, "definition": "d",
+            "staged": null, "moving": [], "slices": 1024, "mac": "", "vips": [],
+            "hosts": [{"name": "a", "state": "serving", "alive": true, "weight": 1, "heard_ms": 0, "slices": {},
+                "services": {"dns": {"eligible": true, "healthy": false, "why": "unhealthy: SERVFAIL"}}}],
+            "services": [
+                {"name": "dns", "owned": 0, "moving": 0, "healthy": false},
+                {"name": "web", "owned": 512, "moving": 0, "healthy": true}],
+        });
+        for (path, value) in change.split_whitespace().filter_map(|part| part.split_once('=')) {
+            *status.pointer_mut(path).unwrap() = serde_json::from_str(value).unwrap();
+        }
+        serde_json::from_value(status).unwrap()
+    }
+
+    #[test]
+    fn a_host_serves_what_it_owns_while_the_hosts_agree() {
+        assert_eq!(verdict(&status(""), None), Ok("a serves web 512 of 1024 slices".into()));
+        assert_eq!(verdict(&status(""), Some("web")), Ok("a serves web 512 of 1024 slices".into()));
+        assert_eq!(
+            verdict(&status(""), Some("dns")),
+            Err("a does not serve dns: unhealthy: SERVFAIL".into())
+        );
+        // A death in the cluster is noticed by a disagreement that is soon over.
+        assert!(verdict(&status("/view/agreed=false /view/disagreed_ms=1740"), None).is_ok());
+        assert!(verdict(&status("/view/agreed=false /view/disagreed_ms=1741"), None).is_err());
+        let mut failed = status("");
+        failed.services[1].last_resort = Some("the sorry server 192.0.2.99".into());
+        assert!(verdict(&failed, Some("web")).unwrap_err().contains("the sorry server 192.0.2.99"));
+        for change in ["/lease_ms=0", "/state=\"joining\"", "/state=\"leaving\"", "/services/1/owned=0"] {
+            assert!(verdict(&status(change), None).is_err(), "{change}");
+        }
+    }
+}

@@ -1,0 +1,536 @@
+//! The command line. One table for the parser, `--help`, the completions and the manual page.
+
+use std::net::IpAddr;
+use std::ops::Deref;
+use std::path::PathBuf;
+use std::sync::LazyLock;
+
+use clap::{Args, Parser, Subcommand};
+
+use crate::control::DEFAULT_RUN_DIR;
+use crate::control::messages;
+
+pub mod commands;
+pub mod complete;
+pub mod examples;
+mod instance;
+mod plan;
+
+/// Highly available, active-active virtual IP for Linux.
+///
+/// All hosts in a cluster share a virtual IP (VIP) and one MAC address. Every host receives every packet for the VIP,
+/// hashes the client address to a slice, and accepts the packet only if it owns that slice. When a host fails, the
+/// others take over its slices.
+#[derive(Debug, Parser)]
+#[command(name = "onemac", version = VERSION.as_str(), max_term_width = 110)]
+#[command(
+    after_help = "Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 no agent running."
+)]
+pub struct Cli {
+    /// The command to run.
+    #[command(subcommand)]
+    pub command: Command,
+    /// Select one of several agents on this host; changes the default paths to /etc/onemac/NAME.yaml and
+    /// /run/onemac@NAME.
+    #[arg(long, short, global = true, value_name = "NAME", value_parser = crate::config::instance::name)]
+    pub instance: Option<String>,
+}
+
+/// Parses the command line; ends the program if it is wrong.
+pub fn matches() -> clap::ArgMatches {
+    instance::matches(examples::command(), [DEFAULT_DEFINITION, DEFAULT_RUN_DIR])
+}
+
+/// Path at which the package's unit expects the definition.
+const DEFAULT_DEFINITION: &str = "/etc/onemac/cluster.yaml";
+
+static VERSION: LazyLock<String> = LazyLock::new(messages::version_text);
+
+/// Parses a client's address; drops the zone of a link-local one such as `fe80::1%eth0`, which only means something on this
+/// machine.
+fn client_address(text: &str) -> Result<IpAddr, String> {
+    let address = text.split('%').next().unwrap_or_default();
+    address
+        .parse()
+        .map_err(|_| "expected an IP address such as 198.51.100.7 or 2001:db8::7, without a port".into())
+}
+
+/// Selects the agent.
+#[derive(Args, Debug)]
+pub struct RunDir {
+    /// The agent's run directory.
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_RUN_DIR)]
+    pub run_dir: PathBuf,
+}
+
+impl Deref for RunDir {
+    type Target = PathBuf;
+
+    fn deref(&self) -> &PathBuf {
+        &self.run_dir
+    }
+}
+
+/// The commands.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Run the agent in the foreground.
+    ///
+    /// The agent logs to standard error (set ONEMAC_LOG=debug for more detail) and notifies systemd when it is ready.
+    /// SIGHUP reloads the configuration.
+    ///
+    /// On SIGTERM the agent shuts down gracefully: it hands its slices to the other hosts, waits for its connections to
+    /// close (at most for the drain timeout), and removes its rules and interfaces. A second SIGTERM stops it
+    /// immediately.
+    ///
+    /// If the agent is killed, the kernel keeps accepting traffic until the lease expires. An agent that starts before
+    /// then continues without interruption; a later one rejoins the cluster. `onemac clean` removes anything left
+    /// behind.
+    Run {
+        /// The config file.
+        #[arg(long, value_name = "FILE", default_value = DEFAULT_DEFINITION)]
+        config: PathBuf,
+        /// This host's name in the configuration; defaults to the hostname.
+        #[arg(long, value_name = "NAME")]
+        host: Option<String>,
+        /// Record all inputs to the agent's decision logic in this file, for `onemac replay`.
+        #[arg(long, value_name = "FILE")]
+        record: Option<PathBuf>,
+        /// Where the agent listens.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
+    /// Validate a config file and print all errors.
+    Check {
+        /// The config file.
+        #[arg(default_value = DEFAULT_DEFINITION)]
+        file: PathBuf,
+    },
+    /// Print the JSON Schema of the config file, for completion and validation in editors.
+    Schema,
+    /// Show the nftables rules, interfaces and sysctls that the agent would set up. Does not need root.
+    Plan {
+        /// The config file.
+        #[arg(default_value = DEFAULT_DEFINITION)]
+        file: PathBuf,
+        /// The host to show the plan for.
+        #[arg(long, value_name = "NAME")]
+        host: Option<String>,
+        /// The hosts to treat as up; defaults to all.
+        #[arg(long, value_name = "A,B,…", value_delimiter = ',')]
+        alive: Option<Vec<String>>,
+        /// Print a one-screen summary instead of the full ruleset.
+        #[arg(long, conflicts_with = "json")]
+        short: bool,
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Show which slice a client belongs to and which host serves it.
+    ///
+    /// Queries the running agent, or computes the result offline with --config.
+    Owner {
+        /// The client's IP address; IPv4-mapped addresses such as ::ffff:192.0.2.1 are treated as IPv4.
+        #[arg(value_parser = client_address)]
+        client: IpAddr,
+        /// The client's source port; required for services with `affinity: client-port`.
+        #[arg(long)]
+        port: Option<u16>,
+        /// The service to look up.
+        #[arg(long, value_name = "NAME")]
+        service: Option<String>,
+        /// Compute the result from this config file instead of querying the agent.
+        #[arg(long, value_name = "FILE")]
+        config: Option<PathBuf>,
+        /// The hosts to treat as up; defaults to all.
+        #[arg(long, value_name = "A,B,…", value_delimiter = ',', requires = "config")]
+        alive: Option<Vec<String>>,
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+        /// Selects the agent.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
+    /// Show the state of the cluster, with any warnings and how to fix them.
+    Status {
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+        /// Print one line, and exit with 0 only if this host is serving and the hosts agree on the membership.
+        ///
+        /// Intended for monitoring, or as the health check of a BGP daemon that announces the VIPs. Disagreements
+        /// shorter than twice the failure detection time are ignored, so that one host's failure does not make the
+        /// others withdraw their routes.
+        #[arg(long, conflicts_with = "json")]
+        check: bool,
+        /// Require this service to be served; by default, any service is enough.
+        #[arg(long, requires = "check", value_name = "NAME")]
+        service: Option<String>,
+        /// Selects the agent.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
+    /// Diagnose problems on this host and suggest fixes.
+    ///
+    /// Without a file, this checks the running agent, its connectivity to the other hosts, and the kernel, interfaces,
+    /// firewall and resource limits. With a file, it checks whether an agent could start and serve with that
+    /// configuration. It changes nothing. The exit code is 1 if a check fails, and 3 if no agent is running.
+    Doctor {
+        /// A config file to check before the agent's first start.
+        file: Option<PathBuf>,
+        /// This host's name in the configuration; defaults to the hostname.
+        #[arg(long, value_name = "NAME", requires = "file")]
+        host: Option<String>,
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+        /// Selects the agent.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
+    /// Explain a warning code from `onemac status`, or list all codes.
+    Explain {
+        /// The code, such as host-down.
+        code: Option<String>,
+    },
+    /// Show which host owns which slices.
+    Slices {
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+        /// Selects the agent.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
+    /// Show recent events, such as failovers, health changes and operator commands.
+    ///
+    /// The agent keeps its last 500 events in memory. They survive `onemac restart`, but are lost when the agent is
+    /// stopped or killed. Events are also written to the log. See docs/reference/events.md for the event kinds.
+    Events {
+        /// Keep printing new events until interrupted.
+        #[arg(long, short)]
+        follow: bool,
+        /// Print JSON, one object per line.
+        #[arg(long)]
+        json: bool,
+        /// Selects the agent.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
+    /// Print metrics in the Prometheus text format.
+    ///
+    /// To serve them over HTTP, set `metrics.listen` in the configuration. See docs/reference/metrics.md for the list.
+    Metrics {
+        /// Selects the agent.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
+    /// Monitor the cluster interactively, with keys to drain, resume and reweight hosts.
+    ///
+    /// Needs a terminal of at least 40 columns and 8 lines, and asks for confirmation before every change. Set NO_COLOR
+    /// to disable colours.
+    Top {
+        /// Selects the agent.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
+    /// Drain a host: send new connections to the other hosts and keep its existing ones.
+    ///
+    /// The host stays drained until `onemac resume` or a reboot, even if the agent restarts.
+    Drain {
+        /// The host; defaults to this one.
+        #[arg(long, value_name = "NAME")]
+        host: Option<String>,
+        /// The service; defaults to all.
+        #[arg(long, value_name = "NAME")]
+        service: Option<String>,
+        /// Wait until the host has no connections left, showing progress.
+        #[arg(long)]
+        wait: bool,
+        /// A bare name, accepted only to tell the user to choose --host or --service.
+        #[arg(hide = true)]
+        name: Option<String>,
+        /// Selects the agent.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
+    /// Put a drained host back in service, or cancel its graceful shutdown.
+    Resume {
+        /// The host; defaults to this one.
+        #[arg(long, value_name = "NAME")]
+        host: Option<String>,
+        /// The service; defaults to all.
+        #[arg(long, value_name = "NAME")]
+        service: Option<String>,
+        /// A bare name, accepted only to tell the user to choose --host or --service.
+        #[arg(hide = true)]
+        name: Option<String>,
+        /// Selects the agent.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
+    /// Change a host's weight until it reboots or its weight is changed in the configuration.
+    Weight {
+        /// The host to change.
+        host: String,
+        /// The new weight, from 0 to 100; a host's share of the clients is proportional to it.
+        #[arg(value_parser = clap::value_parser!(u8).range(0..=100))]
+        weight: u8,
+        /// Selects the agent.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
+    /// List or change a service's real servers in director mode, without editing the configuration.
+    ///
+    /// Changes apply to all hosts. They last until `onemac backend reset`, or until a new configuration changes the
+    /// same server. They survive agent restarts, but not a reboot of all hosts.
+    Backend {
+        /// The command to run.
+        #[command(subcommand)]
+        what: Backend,
+    },
+    /// Reload the config file on this host.
+    ///
+    /// The new configuration becomes active once every running host has loaded it. An invalid file changes nothing, and
+    /// a configuration that would leave no host serving is rejected. Hosts, VIPs, services, weights, the drain timeout
+    /// and the secret (see `onemac keygen`) can be changed this way. Sending SIGHUP to the agent has the same effect.
+    Reload {
+        /// Accept the configuration even if no host would be serving with it.
+        #[arg(long)]
+        force: bool,
+        /// Wait until all running hosts have loaded the configuration and it is active.
+        #[arg(long)]
+        wait: bool,
+        /// Selects the agent.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
+    /// Distribute a config file to all running hosts and activate it on all of them or none.
+    ///
+    /// Each host keeps its previous file as cluster.yaml.former. If any host rejects the new file, the others roll
+    /// back. The secret is not distributed. Other hosts reject a file that adds an `on_event` or `exec` command; copy
+    /// such a file manually and run `onemac reload`.
+    Apply {
+        /// The config file.
+        #[arg(default_value = DEFAULT_DEFINITION)]
+        file: PathBuf,
+        /// Accept the configuration even if no host would be serving with it.
+        #[arg(long)]
+        force: bool,
+        /// Selects the agent.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
+    /// Restart the agent in place, for example after an upgrade, without interrupting traffic.
+    Restart {
+        /// Selects the agent.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
+    /// Replay a recording and print each decision with the input that caused it.
+    Replay {
+        /// A file written by `onemac run --record`.
+        file: PathBuf,
+        /// Also print routine inputs, such as heartbeats and lease renewals.
+        #[arg(long)]
+        all: bool,
+    },
+    /// Remove the rules, interfaces and addresses left by a crashed agent, and restore the sysctls.
+    Clean {
+        /// Wait a few seconds, and clean up only if no agent has started.
+        #[arg(long, hide = true)]
+        left: bool,
+        /// The crashed agent's run directory.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
+    /// Generate a cluster secret (32 random bytes in hex), or rotate an existing one.
+    ///
+    /// To rotate the secret, run `onemac keygen --add FILE`, copy the file to every host and run `onemac reload` on
+    /// each. When `onemac status` shows that all hosts use the new secret, run `onemac keygen --drop FILE`, then copy
+    /// and reload again. Clients are not affected. A reload that would cut off a running host is rejected.
+    Keygen {
+        /// Write the secret to this new file (mode 0600) instead of printing it.
+        file: Option<PathBuf>,
+        /// Add a new secret to this file; both the old and the new secret are then accepted.
+        #[arg(long, value_name = "FILE", conflicts_with = "file")]
+        add: Option<PathBuf>,
+        /// Remove the old secret from a file that contains two.
+        #[arg(long, value_name = "FILE", conflicts_with_all = ["file", "add"])]
+        drop: Option<PathBuf>,
+    },
+    /// Configure this machine as a real server for a service with `backends`.
+    ///
+    /// Depending on the forwarding method, this adds the VIPs to the loopback interface and suppresses ARP for them,
+    /// creates a tunnel interface, or routes replies back through the directors. Do not run it on cluster hosts.
+    Realserver {
+        /// The command to run.
+        #[command(subcommand)]
+        action: Realserver,
+    },
+    /// Convert a keepalived or ipvsadm configuration to a onemac config file.
+    ///
+    /// The result is written to standard output and passes `onemac check`. Notes on standard error mark values to check
+    /// (`review`), behaviour that will change (`differs`) and settings that were not recognised (`unknown`). The exit code
+    /// is 1 if any note is marked `differs` or `unknown`.
+    Import {
+        /// The format of the input.
+        #[command(subcommand)]
+        source: Import,
+    },
+    /// Print a shell completion script.
+    Completions {
+        /// The shell to generate the script for.
+        shell: clap_complete::Shell,
+    },
+    /// Print a manual page in roff format; view it with `onemac man | man -l -`.
+    Man {
+        /// The command to print the page for; defaults to `onemac` itself.
+        command: Vec<String>,
+        /// Write all pages to this directory instead.
+        #[arg(long, value_name = "DIR", conflicts_with = "command")]
+        to: Option<PathBuf>,
+    },
+}
+
+/// Subcommands of `onemac backend`.
+#[derive(Debug, Subcommand)]
+pub enum Backend {
+    /// List the real servers, with their health as seen from this host and their cluster-wide traffic.
+    List {
+        /// The service; defaults to all.
+        #[arg(long, value_name = "NAME")]
+        service: Option<String>,
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+        /// Selects the agent.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
+    /// Change the weight of a real server.
+    Weight {
+        /// The server's address, with its port if the configuration specifies one, or `local`.
+        server: String,
+        /// The weight, from 0 to 65535; a server's share of new connections is proportional to it.
+        weight: u16,
+        /// Selects the service.
+        #[command(flatten)]
+        of: OfService,
+    },
+    /// Drain a real server: send it no new connections and keep its existing ones.
+    Drain {
+        /// The server's address, with its port if the configuration specifies one, or `local`.
+        server: String,
+        /// Wait until the server has no connections left through any director.
+        #[arg(long)]
+        wait: bool,
+        /// Selects the service.
+        #[command(flatten)]
+        of: OfService,
+    },
+    /// Add a real server, or restore one that was removed.
+    Add {
+        /// The server's address, with its port if that differs from the service's, or `local`.
+        server: String,
+        /// The weight, from 0 to 65535; a server's share of new connections is proportional to it.
+        #[arg(long, value_name = "N", default_value_t = 1)]
+        weight: u16,
+        /// Selects the service.
+        #[command(flatten)]
+        of: OfService,
+    },
+    /// Remove a real server; its existing connections are kept until they close.
+    Remove {
+        /// The server's address, with its port if the configuration specifies one, or `local`.
+        server: String,
+        /// Selects the service.
+        #[command(flatten)]
+        of: OfService,
+    },
+    /// Undo all runtime changes and return to the real servers in the configuration.
+    Reset {
+        /// Selects the service.
+        #[command(flatten)]
+        of: OfService,
+    },
+}
+
+/// The service that a real server belongs to.
+#[derive(Debug, Args)]
+pub struct OfService {
+    /// The service; optional if only one service has real servers.
+    #[arg(long, value_name = "NAME")]
+    pub service: Option<String>,
+    /// Selects the agent.
+    #[command(flatten)]
+    pub run_dir: RunDir,
+}
+
+/// Subcommands of `onemac realserver`.
+#[derive(Debug, Subcommand)]
+pub enum Realserver {
+    /// Print the shell commands equivalent to what `apply` would do. Does not need root.
+    Plan {
+        /// Selects the service.
+        #[command(flatten)]
+        of: ServiceOf,
+        /// The real server's address; defaults to the one configured on this machine.
+        #[arg(long, value_name = "ADDRESS")]
+        server: Option<IpAddr>,
+    },
+    /// Configure this machine and record the changes. Settings that are already correct are left alone.
+    Apply {
+        /// Selects the service.
+        #[command(flatten)]
+        of: ServiceOf,
+    },
+    /// Undo what `apply` did for the service.
+    Clean {
+        /// Selects the service.
+        #[command(flatten)]
+        of: ServiceOf,
+    },
+}
+
+/// A service in a config file.
+#[derive(Args, Debug)]
+pub struct ServiceOf {
+    /// The config file.
+    #[arg(default_value = DEFAULT_DEFINITION)]
+    pub file: PathBuf,
+    /// The service.
+    #[arg(long, value_name = "NAME")]
+    pub service: String,
+    /// The directory in which `apply` records its changes.
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_RUN_DIR)]
+    pub run_dir: PathBuf,
+}
+
+/// Subcommands of `onemac import`.
+#[derive(Debug, Subcommand)]
+pub enum Import {
+    /// Convert a saved IPVS table: the output of `ipvsadm-save -n`, or /etc/ipvsadm.rules.
+    Ipvsadm {
+        /// The input file, or `-` for standard input.
+        file: PathBuf,
+    },
+    /// Convert the VRRP instances and virtual servers in a keepalived.conf.
+    Keepalived {
+        /// The input file, or `-` for standard input.
+        file: PathBuf,
+        /// The keepalived.conf files of the other nodes. Without them, the other nodes' priorities are unknown.
+        #[arg(value_name = "PEER_FILE")]
+        peers: Vec<PathBuf>,
+        /// The VIPs are the clients' default gateway: the hosts forward the clients' traffic.
+        #[arg(long)]
+        router: bool,
+        /// The VIPs are not a default gateway, even if the file looks like a router's.
+        #[arg(long, conflicts_with = "router")]
+        no_router: bool,
+        /// Import only the VIPs on this interface; each interface needs its own config file and agent.
+        #[arg(long, value_name = "DEVICE")]
+        interface: Option<String>,
+    },
+}

@@ -1,0 +1,221 @@
+//! The state that `run` would install, computed without installing it.
+
+mod short;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use onemac_decisions::for_core::table;
+use onemac_definition::{Definition, Host};
+use onemac_rules::model::{Chain, Ruleset};
+use onemac_rules::sysctl::{self, Sysctl};
+use onemac_rules::{Forwarding, Wanted, joined_group, ruleset, shared_device_mac};
+use serde::Serialize;
+
+use crate::config::setup;
+use crate::director::virtual_services::{self, VirtualService};
+use crate::director::{engine, synchronisation, timeouts};
+use crate::kernel::host_prefix;
+
+/// Plan for one host, with some hosts alive.
+#[derive(Debug, Serialize)]
+pub struct Plan {
+    pub cluster: String,
+    pub host: String,
+    /// Hosts that are assumed to be alive.
+    pub alive: Vec<String>,
+    pub link: Link,
+    /// Device of the real servers' gateway.
+    pub gateway: Option<Link>,
+    pub sysctls: Vec<Setting>,
+    /// Rules in the form that `nft -f` reads.
+    pub nft: String,
+    /// Places at which packets meet the rules.
+    #[serde(skip)]
+    pub hooks: Vec<Hook>,
+    pub slices: u32,
+    /// Slices of `default`, the service for everything that no other takes, that the host accepts.
+    pub owned: Vec<u32>,
+    /// Slices that the host accepts, by service.
+    pub services: BTreeMap<String, Vec<u32>>,
+    /// Engine and method that forward each service with real servers.
+    pub forwarded_by: BTreeMap<String, String>,
+    /// Virtual services of the kernel's IPVS, with every server healthy.
+    pub ipvs: Vec<VirtualService>,
+    /// Daemons that synchronise connections with other directors, as commands of ipvsadm.
+    pub synchronisation: Vec<String>,
+    /// Timeouts of IPVS, as a command of ipvsadm; 0 leaves one as it is.
+    pub timeouts: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Link {
+    pub name: String,
+    pub kind: &'static str,
+    /// Device below this one.
+    pub on: String,
+    /// Cluster MAC.
+    pub mac: String,
+    /// The device's own address, which differs if the cluster MAC is a group address.
+    pub own_mac: String,
+    /// IPv4 group that the device joins, in link mode `igmp`.
+    pub group: Option<String>,
+    /// IP addresses with prefix length.
+    pub addresses: Vec<String>,
+}
+
+/// Place at which packets meet rules.
+#[derive(Debug)]
+pub struct Hook {
+    /// Table's family, hook and device, as nft writes them.
+    pub place: String,
+    pub purpose: String,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Setting {
+    /// Name as sysctl(8) takes it.
+    pub name: String,
+    pub value: u32,
+    pub reason: &'static str,
+}
+
+/// Returns the plan for `host`. `wanted` is the part that does not depend on the living hosts.
+pub fn plan(definition: &Definition, host: &Host, alive: Vec<String>, wanted: Wanted) -> Plan {
+    let owned_of = |service: &str| -> Vec<u32> {
+        match alive.contains(&host.name) {
+            true => table(definition, service, &alive).slices_of(&host.name).collect(),
+            false => Vec::new(),
+        }
+    };
+    let owned: BTreeMap<String, Vec<u32>> =
+        wanted.services.iter().map(|s| (s.name.clone(), owned_of(&s.name))).collect();
+    let services = wanted.services.iter().map(|s| s.owning(owned[&s.name].iter().copied())).collect();
+    let has = |v4: bool| definition.vips.iter().any(|vip| vip.is_ipv4() == v4);
+    let mut settings = sysctl::of(&wanted, true);
+    if wanted.forwards.iter().any(|forward| forward.method == Forwarding::Nat) {
+        // The agent also sets those of the devices that lead to its real servers.
+        settings.extend(sysctl::forwarding([host.interface.as_str()], has(true), has(false)));
+    }
+    let addresses =
+        |of: &[IpAddr]| of.iter().map(|address| format!("{address}/{}", host_prefix(address))).collect();
+    let rules = ruleset(&Wanted { services, ..wanted.clone() });
+    Plan {
+        cluster: definition.cluster.clone(),
+        host: host.name.clone(),
+        alive,
+        link: Link {
+            name: wanted.shared.clone(),
+            kind: "macvlan",
+            on: host.interface.clone(),
+            mac: definition.mac.to_string(),
+            own_mac: shared_device_mac(wanted.cluster_mac).to_string(),
+            group: joined_group(wanted.cluster_mac).map(|group| group.to_string()),
+            addresses: addresses(&definition.vips),
+        },
+        gateway: wanted.gateway.as_ref().map(|gateway| Link {
+            name: gateway.shared.clone(),
+            kind: "macvlan",
+            on: gateway.device.clone(),
+            mac: gateway.mac.to_string(),
+            own_mac: gateway.mac.to_string(),
+            group: None,
+            addresses: addresses(&gateway.addresses),
+        }),
+        sysctls: settings.iter().map(setting).collect(),
+        slices: definition.slices,
+        owned: owned.get(setup::DEFAULT_SERVICE).cloned().unwrap_or_default(),
+        services: owned,
+        hooks: hooks(&rules),
+        nft: rules.to_nft(),
+        forwarded_by: engine::told(definition),
+        ipvs: virtual_services::defined(definition),
+        synchronisation: definition
+            .sync
+            .iter()
+            .flat_map(synchronisation::daemons)
+            .map(|daemon| daemon.to_string())
+            .collect(),
+        timeouts: definition.ipvs_timeouts.as_ref().map(|of| timeouts::named(of).to_string()),
+    }
+}
+
+fn hooks(rules: &Ruleset) -> Vec<Hook> {
+    let of = |table: &onemac_rules::model::Table| {
+        let hook = |chain: &Chain| {
+            let place = chain.hook.as_ref()?.place.to_nft().replace(" device ", " of ").replace('"', "");
+            Some(Hook { place: format!("{} {place}", table.family.name()), purpose: chain.comment.clone() })
+        };
+        table.chains.iter().filter_map(hook).collect::<Vec<_>>()
+    };
+    rules.tables.iter().flat_map(of).collect()
+}
+
+fn setting(s: &Sysctl) -> Setting {
+    // sysctl(8) swaps the separators: dots within a device's name become slashes.
+    let name = s.path.chars().map(|c| match c {
+        '/' => '.',
+        '.' => '/',
+        other => other,
+    });
+    Setting { name: name.collect(), value: s.value, reason: s.reason }
+}
+
+impl Plan {
+    /// Returns the plan as a script for people: its comments and the nft text together load with `nft -f`.
+    pub fn to_text(&self) -> String {
+        let mut text = format!(
+            "# cluster {}, host {}, assuming these hosts are up: {}; owns {} of {} slices\n#\n# link: {} ({} on {}), {}\n",
+            self.cluster,
+            self.host,
+            self.alive.join(", "),
+            self.services
+                .iter()
+                .map(|(name, owned)| match self.services.len() {
+                    1 => owned.len().to_string(),
+                    _ => format!("{name} {}", owned.len()),
+                })
+                .collect::<Vec<_>>()
+                .join(", "),
+            self.slices,
+            self.link.name,
+            self.link.kind,
+            self.link.on,
+            self.link.mac,
+        );
+        for address in &self.link.addresses {
+            text += &format!("#   {address}\n");
+        }
+        if self.link.own_mac != self.link.mac {
+            text += &format!("#   internal MAC address (never sent on the network): {}\n", self.link.own_mac);
+        }
+        if let Some(group) = &self.link.group {
+            text += &format!("#   joins multicast group {group} (IGMP)\n");
+        }
+        if let Some(gateway) = &self.gateway {
+            text += &format!(
+                "#\n# gateway for the real servers: {} on {}, {}\n",
+                gateway.name, gateway.on, gateway.mac
+            );
+            gateway.addresses.iter().for_each(|address| text += &format!("#   {address}\n"));
+        }
+        text += "#\n# sysctls:\n";
+        for setting in &self.sysctls {
+            text += &format!("#   {} = {}   ({})\n", setting.name, setting.value, setting.reason);
+        }
+        if !self.forwarded_by.is_empty() {
+            text += "#\n# forwarding to real servers:\n";
+        }
+        for (service, by) in &self.forwarded_by {
+            text += &format!("#   {service}: {by}\n");
+        }
+        if !self.ipvs.is_empty() {
+            text += "#\n# IPVS table:\n";
+            let commands = virtual_services::commands(&self.ipvs);
+            let all = commands.iter().chain(&self.synchronisation).chain(&self.timeouts);
+            all.for_each(|command| text += &format!("#   {command}\n"));
+        }
+        text += "#\n# rules:\n";
+        text + &self.nft
+    }
+}

@@ -1,0 +1,83 @@
+//! The plan on a screen, for a person who wants to know what an agent changes on this machine.
+
+use std::fmt::Write;
+
+use super::{Link, Plan};
+use crate::config::instance::names;
+use crate::util::names::some;
+
+impl Plan {
+    /// Returns devices, addresses, settings, and what the rules do at each place.
+    pub fn to_short_text(&self) -> String {
+        let slices = self.services.iter().map(|(name, owned)| format!("{name} {}", owned.len()));
+        let slices = some(&slices.collect::<Vec<_>>());
+        let (cluster, host, alive) = (&self.cluster, &self.host, some(&self.alive));
+        let mut text = format!("cluster    {cluster}, host {host}, assuming these hosts are up: {alive}\n");
+        let mut row = |head: &str, what: &str| {
+            let _ = writeln!(text, "{head:9}  {what}");
+        };
+        row("slices", &format!("{slices} (out of {})", self.slices));
+        row("interface", &device(&self.link));
+        row("", &some(&self.link.addresses));
+        if let Some(gateway) = &self.gateway {
+            row("gateway", &device(gateway));
+            row("", &some(&gateway.addresses));
+        }
+        for (number, (service, by)) in self.forwarded_by.iter().enumerate() {
+            row(if number == 0 { "forwarded" } else { "" }, &format!("{service}: {by}"));
+        }
+        let _ = writeln!(
+            text,
+            "\nrules      in nftables tables named {}; other tables are not changed",
+            names().table
+        );
+        let width = self.hooks.iter().map(|hook| hook.place.len()).max().unwrap_or(0);
+        for hook in &self.hooks {
+            let _ = writeln!(text, "  {:width$}  {}", hook.place, hook.purpose);
+        }
+        // Settings of devices that the agent makes concern nobody else.
+        let made = |name: &str| {
+            [Some(&self.link), self.gateway.as_ref()]
+                .into_iter()
+                .flatten()
+                .any(|it| name.contains(&format!(".{}.", it.name)))
+        };
+        let (own, others): (Vec<_>, Vec<_>) = self.sysctls.iter().partition(|setting| made(&setting.name));
+        let _ = writeln!(text, "\nsysctls    {} on onemac's own interfaces, plus:", own.len());
+        for setting in others {
+            let _ = writeln!(text, "  {} = {}", setting.name, setting.value);
+        }
+        text
+    }
+}
+
+fn device(link: &Link) -> String {
+    format!("{} ({} on {}), MAC address {}", link.name, link.kind, link.on, link.mac)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::cli::plan;
+    use crate::config::secret::Secrets;
+    use crate::config::setup;
+
+    #[test]
+    fn the_short_plan_is_one_screen() {
+        let definition =
+            onemac_definition::parse("first.yaml", include_str!("../../../../examples/first.yaml")).unwrap();
+        let host = &definition.hosts[0];
+        let secrets = Secrets::parse(&"0".repeat(64)).unwrap();
+        let alive = definition.hosts.iter().map(|host| host.name.clone()).collect();
+        let text =
+            plan::plan(&definition, host, alive, setup::wanted(&definition, host, &secrets)).to_short_text();
+        assert!(text.lines().count() < 24, "{text}");
+        for words in [
+            "default 256, dns 256, web 256 (out of 1024)",
+            "192.0.2.53/32",
+            "ingress of eth0",
+            "eth0.arp_ignore = 1",
+        ] {
+            assert!(text.contains(words), "{words} is missing in\n{text}");
+        }
+    }
+}

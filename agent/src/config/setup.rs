@@ -1,0 +1,370 @@
+//! From files to the context of an agent: the definition, the secret, and everything derived from them.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Read};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+pub use onemac_decisions::for_core::{DEFAULT_SERVICE, follow, service_at, services, timing};
+use onemac_decisions::for_core::{host_named, is_translated, no_host};
+use onemac_definition::{Definition, Host, Keyword as _, Method, Protocol, Track};
+use onemac_rules::{Affinity, Gateway, MacAddr, Probes, Wanted, gateway_mac};
+
+use crate::config::instance::{self, names};
+use crate::config::secret::Secrets;
+use crate::director::forwards::{Hosts, Neighbours};
+use crate::director::{as_client, forwards};
+use crate::kernel::addresses;
+use crate::util::error::{Failure, Result};
+
+/// Size of the largest file that is read as a definition. The largest definition has some hundred KiB.
+const DEFINITION_MAX: u64 = 16 << 20;
+
+/// Reads and validates the definition in `file`, for every command but `check`, so that all accept the same ones.
+pub fn load_definition(file: &Path) -> Result<Definition> {
+    let definition = read_definition(file)?;
+    let idle = definition.not_yet();
+    let idle: Vec<String> = idle.iter().map(|idle| format!("{}: {idle}", file.display())).collect();
+    if idle.is_empty() { Ok(definition) } else { Err(Failure::File(idle.join("\n"))) }
+}
+
+/// Reads and validates a definition for `check`, which also accepts keys that no agent supports yet, and reports them.
+pub fn read_definition(file: &Path) -> Result<Definition> {
+    let bytes = read_at_most(file, DEFINITION_MAX)
+        .map_err(|e| usage!("cannot read the config file {}: {e}", file.display()))?;
+    let name = file.display().to_string();
+    let text = onemac_definition::decode(&name, bytes).map_err(|e| Failure::File(e.to_string()))?;
+    let definition = onemac_definition::parse(&name, &text).map_err(|e| Failure::File(e.to_string()))?;
+    instance::refuse_ipvs(&definition).map(|()| definition)
+}
+
+/// Reads a file of at most `max` bytes. A larger one is refused before it is read: the agent's memory is locked, and a reload
+/// must not cost a lease.
+fn read_at_most(file: &Path, max: u64) -> io::Result<Vec<u8>> {
+    let file = File::open(file)?;
+    let mut bytes = Vec::new();
+    // A pipe does not report its size.
+    let len = match file.metadata()?.len() {
+        len if len > max => len,
+        _ => file.take(max + 1).read_to_end(&mut bytes)? as u64,
+    };
+    match len > max {
+        true => Err(io::Error::other(format!(
+            "it is larger than {} MiB; check that it is the right file",
+            max >> 20
+        ))),
+        false => Ok(bytes),
+    }
+}
+
+/// Returns the path of a definition's secret file.
+pub fn secret_path(file: &Path, definition: &Definition) -> PathBuf {
+    file.parent().unwrap_or(Path::new(".")).join(&definition.secret_file)
+}
+
+/// Returns the host named by `--host`; without that option, the one with the machine's name, or else with one of its addresses.
+pub fn pick_host<'a>(definition: &'a Definition, wanted: Option<&str>) -> Result<&'a Host> {
+    let machine = nix::unistd::gethostname().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
+    let found = host_named(definition, wanted.unwrap_or(&machine));
+    let found = found.or_else(|| by_address(definition).filter(|_| wanted.is_none()));
+    found.ok_or_else(|| {
+        Failure::Usage(match wanted {
+            Some(name) => no_host(definition, &format!("`{name}`")),
+            None => no_host(definition, &format!("has this machine's name `{machine}` (or say --host)")),
+        })
+    })
+}
+
+/// Returns the host whose gossip address this machine has, which may have been renamed since the definition was written.
+fn by_address(definition: &Definition) -> Option<&Host> {
+    let ours: BTreeSet<IpAddr> = addresses::of(None).filter(|ip| !ip.is_loopback()).collect();
+    let mut found = definition.hosts.iter().filter(|host| ours.contains(&host.gossip.ip()));
+    found.next().filter(|_| found.next().is_none())
+}
+
+/// Reads a list of host names such as `--alive ns1,ns2`; `None` means all.
+pub fn alive_hosts(definition: &Definition, alive: Option<&[String]>) -> Result<Vec<String>> {
+    let Some(names) = alive else {
+        return Ok(definition.hosts.iter().map(|h| h.name.clone()).collect());
+    };
+    names.iter().map(|n| pick_host(definition, Some(n.trim())).map(|h| h.name.clone())).collect()
+}
+
+/// Returns the services for the kernel's rules, with no slice accepted yet.
+pub fn kernel_services(definition: &Definition) -> Vec<onemac_rules::Service> {
+    let follow = follow(definition);
+    let service = |name: String| {
+        let tracked = follow.services.contains(&name);
+        let written = definition.service(&name);
+        onemac_rules::Service {
+            ports: written
+                .filter(|s| !s.ports.is_empty())
+                .map(|s| if s.takes_all() { Vec::new() } else { ports(s) }),
+            portless: written
+                .map(|s| s.portless.iter().map(|protocol| (protocol.number(), protocol.as_str())).collect())
+                .unwrap_or_default(),
+            vips: written.map(|s| s.vips.clone()).unwrap_or_default(),
+            datagrams_tracked: written
+                .is_some_and(|s| matches!(s.track, Track::Always | Track::Sessions) || is_translated(s)),
+            sessions: follow.sessions.contains(&name),
+            cut: written.is_some_and(|s| s.cut_connections),
+            affinity: affinity(definition, &name),
+            ..onemac_rules::Service::everything(&name, tracked)
+        }
+    };
+    services(definition).into_iter().map(service).collect()
+}
+
+/// Returns the properties of a client that decide its slice of a service.
+pub fn affinity(definition: &Definition, service: &str) -> Affinity {
+    match onemac_decisions::for_core::affinity(definition, service) {
+        onemac_definition::Affinity::Client => Affinity::Client,
+        onemac_definition::Affinity::Network => Affinity::Network,
+        onemac_definition::Affinity::ClientPort => Affinity::ClientPort,
+    }
+}
+
+/// Fails with a sentence if the slice of a client depends on its port and none is given.
+pub fn needs_port(
+    definition: &Definition,
+    service: &str,
+    port: Option<u16>,
+) -> std::result::Result<(), String> {
+    match affinity(definition, service) {
+        Affinity::ClientPort if port.is_none() => Err(format!(
+            "service {service} has `affinity: client-port`, so the owner depends on the client's port; give \
+             it with --port"
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the initial kernel state of this host, in which it accepts nothing.
+pub fn wanted(definition: &Definition, host: &Host, secrets: &Secrets) -> Wanted {
+    Wanted {
+        table: &names().table,
+        device: host.interface.clone(),
+        // Read later, when the device is looked up.
+        device_mac: MacAddr([0; 6]),
+        indexes: Default::default(),
+        shared: names().shared.clone(),
+        second_mask: true,
+        cluster_mac: definition.mac.octets().into(),
+        vips: definition.vips.clone(),
+        prefixes: definition.vip_prefixes.clone(),
+        router: definition.router,
+        slices: definition.slices,
+        seed: secrets.hash_seed(),
+        services: kernel_services(definition),
+        forwards: forwards::initial(definition, &Hosts::new(definition, host), &Neighbours::new()),
+        connections: forwards::connections(memory_kib()),
+        gateway: gateway(definition),
+        serves_directors: forwards::among_servers(definition),
+        test_clients: as_client::clients(definition),
+        elsewhere: Default::default(),
+        just_moved: false,
+        inside: Default::default(),
+        gossip: Some(host.gossip),
+        probes: Some(Probes { port: probe_port(definition), ..Probes::default() }),
+        lease: None,
+        longest_lease: definition.timing.lease,
+        // Replaced by a random token at the installation.
+        token: Default::default(),
+    }
+}
+
+/// Returns the memory of this machine in KiB; 0 if the kernel does not report it.
+fn memory_kib() -> u64 {
+    let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
+    total.and_then(|total| total.trim().strip_suffix(" kB")?.parse().ok()).unwrap_or(0)
+}
+
+/// Returns the addresses through which real servers answer, and the device for them.
+pub fn gateway(definition: &Definition) -> Option<Gateway> {
+    let gateways =
+        definition.services.iter().filter_map(|service| service.backends.as_ref()?.gateway.as_ref());
+    let addresses: BTreeSet<IpAddr> = gateways.clone().map(|gateway| gateway.address).collect();
+    Some(Gateway {
+        // All gateways have the same device, or the definition would have been refused.
+        device: gateways.clone().next()?.interface.clone(),
+        // Read later, when the device is looked up.
+        device_mac: MacAddr([0; 6]),
+        shared: names().gateway.clone(),
+        mac: gateway_mac(definition.mac.octets().into()),
+        addresses: addresses.into_iter().collect(),
+    })
+}
+
+/// Returns the UDP port of delivery probes: that of gossip, which firewalls have open, or the next one that no service has. One
+/// frame goes to all hosts, so all use the same port.
+pub fn probe_port(definition: &Definition) -> u16 {
+    let gossip = definition.hosts.iter().map(|host| host.gossip.port()).min().unwrap_or(7946);
+    let is_free = |port: &u16| {
+        let has = |s: &onemac_definition::Service| s.ports.iter().any(|r| (r.first..=r.last).contains(port));
+        !definition.services.iter().any(has)
+    };
+    (gossip..=u16::MAX).chain(1024..gossip).find(is_free).unwrap_or(gossip)
+}
+
+/// Returns every port of a service with each of its protocols.
+fn ports(service: &onemac_definition::Service) -> Vec<(onemac_rules::Protocol, u16)> {
+    let ports = || service.ports.iter().flat_map(|range| range.first..=range.last);
+    let protocol = |p: &Protocol| match p {
+        Protocol::Tcp => onemac_rules::Protocol::Tcp,
+        Protocol::Udp => onemac_rules::Protocol::Udp,
+    };
+    service.protocols.iter().flat_map(|p| ports().map(move |port| (protocol(p), port))).collect()
+}
+
+/// Returns the services with real servers, and their methods.
+pub fn forwarded(definition: &Definition) -> Vec<(&str, Method)> {
+    let services = definition.services.iter();
+    services.filter_map(|service| Some((service.name.as_str(), service.backends.as_ref()?.method))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use onemac_decisions::definitions::{Named, needs_restart};
+
+    use super::*;
+
+    #[test]
+    fn a_host_is_known_with_its_domain_or_without() {
+        let named = |names: &str, wanted: &str| {
+            let host = |(n, name): (usize, &str)| {
+                format!("{{ name: {name}, gossip: '192.0.2.{}:7946', interface: eth0 }}", n + 1)
+            };
+            let hosts: Vec<String> = names.split(' ').enumerate().map(host).collect();
+            let text =
+                format!("cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{}]\n", hosts.join(", "));
+            let definition = onemac_definition::parse("a.yaml", &text).unwrap();
+            host_named(&definition, wanted).map(|host| host.name.clone())
+        };
+        for (names, wanted, found) in [
+            ("ns1 ns2", "ns1", Some("ns1")),
+            ("ns1 ns2", "ns1.example.org", Some("ns1")),
+            ("ns1.example.org ns2.example.org", "ns1", Some("ns1.example.org")),
+            ("ns1.example.org ns1.example.net", "ns1", None),
+            ("ns1.example.org ns1.example.net", "ns1.example.net", Some("ns1.example.net")),
+            ("ns1.example.org ns2", "ns1.example.net", None),
+            ("ns1 ns2", "ns", None),
+        ] {
+            assert_eq!(named(names, wanted).as_deref(), found, "{wanted} among {names}");
+        }
+    }
+
+    #[test]
+    fn a_file_that_is_too_large_for_a_definition_is_not_read() {
+        let path = tempfile::tempdir().unwrap();
+        let path = path.path().join("file");
+        let file = File::create(&path).unwrap();
+        // The file takes no room on the disk; reading it would take a GiB of memory.
+        file.set_len(1 << 30).unwrap();
+        let refused = read_definition(&path).unwrap_err().to_string();
+        file.set_len(3).unwrap();
+        let whole = read_at_most(&path, 3).unwrap();
+        let longer = read_at_most(&path, 2).is_err();
+        std::fs::remove_file(&path).unwrap();
+        assert!(refused.contains("larger than 16 MiB"), "{refused}");
+        assert!(whole == [0; 3] && longer);
+    }
+
+    /// A changed digest of the same file would split a cluster during an upgrade. The number is Python's `blake3` of the file's
+    /// bytes, keyed by `derive_key("onemac 2026-11 client hash seed", secret)`.
+    #[test]
+    fn the_digest_of_a_definition_is_what_it_always_was() {
+        let text = include_str!("../../definition/tests/printed.yaml");
+        let definition = onemac_definition::parse("printed.yaml", text).unwrap();
+        let secrets = Secrets::parse(&"0123456789abcdef".repeat(4)).unwrap();
+        let digest = Named::new(definition, secrets.hash_key()).whole.0;
+        assert_eq!(format!("{:032x}", u128::from_be_bytes(digest)), "332115805c0cf7e5052056a2a1af96db");
+    }
+
+    /// docs/reference/configuration.md says of each key whether `onemac reload` accepts a change.
+    #[test]
+    fn the_manual_knows_what_a_reload_takes() {
+        // By table of the manual: one key with another value than in the definition below.
+        let other = [
+            ("## Top level", "cluster", "cluster: a", "cluster: b"),
+            ("## Top level", "secret_file", "secret_file: s", "secret_file: t"),
+            ("## Top level", "vips", "vips: [192.0.2.53]", "vips: [192.0.2.53, 192.0.2.54]"),
+            ("## Top level", "mac", "link: unicast", "mac: \"02:00:00:00:00:01\""),
+            ("## Top level", "link", "link: unicast", "link: igmp"),
+            ("## Top level", "slices", "link: unicast", "slices: 512"),
+            ("## Top level", "affinity", "link: unicast", "affinity: network"),
+            ("## Top level", "partition", "link: unicast", "partition: majority"),
+            ("## Top level", "router", "link: unicast", "router: true"),
+            (
+                "## Top level",
+                "hosts",
+                "hosts: [",
+                "hosts: [{ name: b, gossip: \"192.0.2.12:7946\", interface: eth0 }, ",
+            ),
+            ("## Top level", "services", "services: [", "services: [{ name: dns, ports: [53] }, "),
+            ("## Top level", "metrics", "link: unicast", "metrics: { listen: \"127.0.0.1:9946\" }"),
+            ("## Top level", "on_event", "link: unicast", "on_event: [/bin/true]"),
+            ("## Top level", "xdp", "link: unicast", "xdp: auto"),
+            ("## Top level", "sync", "link: unicast", "sync: { interface: eth1, id: 1 }"),
+            ("## Top level", "ipvs_timeouts", "link: unicast", "ipvs_timeouts: { tcp: 1m }"),
+            ("## `timing`", "heartbeat", "timing: {", "timing: { heartbeat: 110ms,"),
+            ("## `timing`", "lease", "lease: 800ms", "lease: 900ms"),
+            ("## `timing`", "drain_timeout", "timing: {", "timing: { drain_timeout: 1m,"),
+            ("## `hosts`", "name", "name: a,", "name: c,"),
+            ("## `hosts`", "gossip", "192.0.2.11", "192.0.2.13"),
+            ("## `hosts`", "interface", "interface: eth0", "interface: eth2"),
+            ("## `hosts`", "weight", "interface: eth0", "interface: eth0, weight: 2"),
+            ("## `hosts`", "accept_apply", "interface: eth0", "interface: eth0, accept_apply: false"),
+            ("## `services`", "name", "name: web", "name: www"),
+            ("## `services`", "ports", "ports: [80]", "ports: [80, 81]"),
+            ("## `services`", "protocols", "ports: [80]", "ports: [80], protocols: [udp]"),
+            ("## `services`", "mode", "ports: [80]", "ports: [80], mode: single"),
+            ("## `services`", "hosts", "ports: [80]", "ports: [80], hosts: [a]"),
+            ("## `services`", "follows", "ports: [80]", "ports: [80], follows: default"),
+            ("## `services`", "preempt", "ports: [80]", "ports: [80], mode: single, preempt: true"),
+            (
+                "## `services`",
+                "preempt_delay",
+                "ports: [80]",
+                "ports: [80], mode: single, preempt: true, preempt_delay: 5s",
+            ),
+            (
+                "## `services`",
+                "cut_connections",
+                "ports: [80], mode: single",
+                "ports: [80], mode: single, cut_connections: true",
+            ),
+            ("## `services`", "affinity", "ports: [80]", "ports: [80], affinity: network"),
+            ("## `services`", "vips", "ports: [80]", "ports: [80], vips: [192.0.2.53]"),
+            ("## `services`", "all_failed", "ports: [80]", "ports: [80], all_failed: silent"),
+            ("## `services`", "track", "ports: [80]", "ports: [80], track: never"),
+            ("## `services`", "check", "ports: [80]", "ports: [80], check: { type: tcp }"),
+            ("## `services`", "backends", "192.0.2.21", "192.0.2.22"),
+        ];
+        let text = "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nlink: unicast\ntiming: { lease: 800ms }\n\
+                    hosts: [{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }]\n\
+                    services: [{ name: web, ports: [80] }, { name: mail, ports: [25], backends: \
+                    { method: direct, engine: ipvs, servers: [{ address: 192.0.2.21 }] } }]\n";
+        let parse = |text: &str| onemac_definition::parse("a.yaml", text).unwrap_or_else(|e| panic!("{e}"));
+        let before = parse(text);
+        let page = include_str!("../../../docs/reference/configuration.md");
+        let mut section = "";
+        let mut found = 0;
+        for line in page.lines() {
+            if line.starts_with('#') {
+                section = line;
+            }
+            let Some(row) = line.strip_prefix("| `") else { continue };
+            let cells: Vec<&str> = row.split(" | ").collect();
+            let key = cells[0].trim_end_matches('`');
+            let Some(taken) = cells.get(2).filter(|cell| ["yes", "no"].contains(cell)) else { continue };
+            let changed = other.iter().find(|(of, name, ..)| (*of, *name) == (section, key));
+            let (_, _, from, to) = changed.unwrap_or_else(|| panic!("{key} of {section} is not tried"));
+            let after = parse(&text.replacen(from, to, 1));
+            assert_eq!(*taken == "yes", needs_restart(&before, &after, "a").is_empty(), "{key} of {section}");
+            found += 1;
+        }
+        assert_eq!(found, other.len());
+    }
+}

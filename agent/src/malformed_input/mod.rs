@@ -1,0 +1,151 @@
+//! Damages samples of everything that the agent reads from outside, at random: no reader may panic.
+//!
+//! Readers that only their own module can call are tested there, by tests of the same name. docs/testing.md says how to try ten
+//! million of each.
+
+mod chitchat;
+mod conversation;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use onemac_core::node::{Node, Start};
+use onemac_core::time::Time;
+use onemac_decisions::exchange::Via;
+use onemac_testkit::damage::{self, Samples};
+
+use self::conversation::{Host, conversation, secrets};
+use crate::config::secret::Secrets;
+use crate::control::messages::{AdminCommand, BackendRequest, CommandRequest};
+use crate::gossip::auth::{Authenticator, Kind};
+use crate::gossip::peer_message::PeerMessage;
+use crate::gossip::probe::Probe;
+
+fn address(n: u8) -> SocketAddr {
+    SocketAddr::from(([192, 0, 2, n], 7946))
+}
+
+/// Messages with the right secret and senseless content, as an agent with damaged memory would send them.
+#[test]
+fn damaged_messages_of_other_hosts() {
+    /// Number of messages for one agent, before the next one takes its place.
+    const MESSAGES: u64 = 200;
+    let samples = Samples::of(conversation());
+    damage::rounds("messages of other hosts", |dice| {
+        let mut c = Host::new("c", 3);
+        for n in 0..MESSAGES {
+            if n % 8 == 0 {
+                c.wait(Duration::from_millis(dice.below(200) as u64));
+            }
+            let via = [Via::Frame, Via::Datagram("a"), Via::AntiEntropy][dice.below(3)];
+            c.receive(via, &samples.damaged(dice));
+        }
+        let _ = c.agent.status(c.now);
+        MESSAGES
+    });
+}
+
+#[test]
+fn damaged_datagrams() {
+    // The first datagrams between two agents.
+    let [mut a, mut b] = [1, 2].map(|n| Authenticator::new(secrets().keys(), address(n), u64::from(n)));
+    let hello = a.sign(address(2), Kind::Hello, b"");
+    let answer = b.sign_greeting(address(1), &hello);
+    let samples = Samples::of([hello, answer, a.sign(address(2), Kind::Report, b"report")]);
+    let mut b = Authenticator::new(secrets().keys(), address(2), 2);
+    damage::hand("datagrams", &samples, |datagram| {
+        let _ = b.verify(address(1), datagram);
+        let _ = b.sign_greeting(address(1), datagram);
+    });
+}
+
+#[test]
+fn damaged_messages_between_agents() {
+    let command = AdminCommand::Drain { service: Some("dns".into()) };
+    let reply = PeerMessage::Reply { id: 7, result: Err("no".into()) };
+    let connections = PeerMessage::Connections(Default::default());
+    let changes = PeerMessage::RealServers(Default::default());
+    let all = [PeerMessage::Command { id: 7, command }, reply, connections, changes];
+    damage::hand("messages between agents", &Samples::of(all.iter().map(PeerMessage::encode)), |bytes| {
+        let _ = PeerMessage::decode(bytes);
+    });
+}
+
+#[test]
+fn damaged_probes() {
+    let keys = secrets().keys();
+    let probe =
+        Probe { host: "a".into(), incarnation: 7, sent_ms: 1 << 40, v6: true, number: Some(9) }.sign(&keys);
+    damage::hand("delivery probes", &Samples::of([probe]), |bytes| {
+        let _ = Probe::verify(bytes, &keys);
+    });
+}
+
+#[test]
+fn damaged_requests_by_the_control_socket() {
+    let samples = Samples::of([
+        r#"{"host":"a","order":{"Drain":{"service":"dns"}}}"#,
+        r#"{"service":null,"server":"10.0.0.1:80","command":{"Weight":7}}"#,
+    ]);
+    damage::hand("requests by the control socket", &samples, |text| {
+        let _ = serde_json::from_slice::<CommandRequest>(text);
+        let _ = serde_json::from_slice::<BackendRequest>(text);
+    });
+}
+
+#[test]
+fn damaged_definitions() {
+    let samples = Samples::of([
+        conversation::DEFINITION,
+        include_str!("../../../examples/services.yaml"),
+        include_str!("../../../examples/director.yaml"),
+        include_str!("../../../examples/all-active-nat.yaml"),
+    ]);
+    damage::hand_text("definitions", &samples, |text| match onemac_definition::parse("f", text) {
+        Ok(definition) => drop(definition.not_yet()),
+        Err(problems) => drop(problems.to_string()),
+    });
+}
+
+#[test]
+fn damaged_files_of_other_load_balancers() {
+    let ipvsadm = Samples::of([
+        include_str!("../../import/tests/files/script.ipvsadm"),
+        include_str!("../../import/tests/files/web.ipvsadm"),
+    ]);
+    let keepalived = Samples::of([
+        include_str!("../../import/tests/files/dns.keepalived"),
+        include_str!("../../import/tests/files/vrrp.keepalived"),
+        include_str!("../../import/tests/files/web.keepalived"),
+    ]);
+    damage::hand_text("files of ipvsadm", &ipvsadm, |text| drop(onemac_import::ipvsadm(text)));
+    damage::hand_text("files of keepalived", &keepalived, |text| drop(onemac_import::keepalived(text)));
+}
+
+/// State that an agent leaves for the next one, which then runs for a while.
+#[test]
+fn damaged_checkpoints() {
+    let mut a = Host::new("a", 1);
+    (0..60).for_each(|_| drop(a.wait(Duration::from_millis(50))));
+    let kept = [a.agent.checkpoint(), a.agent.saved_checkpoint()];
+    let samples = Samples::of(kept.iter().flatten().map(|kept| serde_json::to_vec(kept).unwrap()));
+    damage::hand("checkpoints", &samples, |text| {
+        let Ok(checkpoint) = serde_json::from_slice(text) else { return };
+        let start = Start {
+            incarnation: 5000,
+            lease_until: Some(Time::from_millis(4500)),
+            checkpoint: Some(checkpoint),
+            ..conversation::definitions("a").start()
+        };
+        let now = Time::from_millis(4000);
+        let mut a = Host::with(Node::start(start, now), "a", 1, now);
+        (0..30).for_each(|_| drop(a.wait(Duration::from_millis(50))));
+    });
+}
+
+#[test]
+fn damaged_secret_files() {
+    let [first, second, seed] = ["07", "08", "09"].map(|byte| byte.repeat(32));
+    let samples = Samples::of([format!("# two\n{first}\n{second}\nseed {seed}\n")]);
+    damage::hand_text("secret files", &samples, |text| drop(Secrets::parse(text)));
+}

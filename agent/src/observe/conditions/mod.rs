@@ -1,0 +1,211 @@
+//! Conditions: what can be wrong with a cluster or a host, as data.
+//!
+//! Detection code builds a [`Condition`]. Its [`Code`], [`Severity`] and subject are for programs; its text is for people, and
+//! nothing may depend on it.
+//!
+//! - `codes` is the table of stable codes, with the explanations that `onemac explain` prints.
+//! - `text` turns conditions into text, with `hold`, `local` and `rotation` for three groups of them.
+//! - `event` does the same for the core's events.
+//! - `health` decodes the reason why a service counts as unhealthy.
+//! - `reference` renders the table for the terminal and for the manual.
+//!
+//! Warnings from the kernel and probe modules still carry their own text, and get their code from their key or kind.
+
+pub mod codes;
+pub mod event;
+mod health;
+mod hold;
+mod local;
+pub mod reference;
+mod rotation;
+mod text;
+
+use onemac_core::node::HoldReason;
+
+pub use self::codes::Code;
+use self::codes::{cluster, config, network, service};
+pub use self::health::Unhealthy;
+pub use self::hold::HoldContext;
+pub use self::local::LocalFault;
+pub use self::rotation::RotationStage;
+pub use self::text::{Text, host_state, subject_state};
+use crate::config::secret::SecretId;
+use crate::control::messages::{About, Problem};
+
+/// Something that is wrong with the cluster or with this host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// This host is running but must not serve. `outage`: no other host is serving either.
+    Held { reason: HoldReason, context: HoldContext, outage: bool },
+    /// The kernel has stopped accepting VIP traffic although the host should be serving.
+    LeaseExpired,
+    /// The hosts have disagreed about the membership for too long.
+    NoAgreement { hosts: Vec<String> },
+    /// A peer's heartbeats have stopped. `partitioned`: at least half of the cluster is silent. `serving`: this host is serving.
+    HostDown { host: String, silent_s: u64, partitioned: bool, serving: bool },
+    /// No heartbeat has ever arrived from these peers.
+    NeverSeen { hosts: Vec<String> },
+    /// These peers are up but have not finished joining.
+    Joining { hosts: Vec<String> },
+    /// These peers confirm heartbeats too slowly; each comes with its delay in milliseconds.
+    SlowPeers { delays_ms: Vec<(String, u64)> },
+    /// These peers send heartbeats but receive nothing.
+    CannotReceive { hosts: Vec<String> },
+    /// Only small frames reach these peers.
+    SmallMtu { hosts: Vec<String> },
+    /// These peers are reachable by gossip but not on the VIP's segment.
+    NotOnSegment { hosts: Vec<String>, interface: String },
+    /// These peers use an incompatible protocol version.
+    ProtocolMismatch { hosts: Vec<String> },
+    /// Datagrams from these peers fail authentication.
+    SecretMismatch { hosts: Vec<String> },
+    /// Gossip datagrams were rejected recently.
+    RejectedDatagrams { forged: u64, replayed: u64, unknown: u64, last_sender: Option<String> },
+    /// Authenticated messages could not be decoded recently.
+    UndecodableMessages { count: u64 },
+    /// These peers run with a configuration that differs in `keys`.
+    ConfigMismatch { hosts: Vec<String>, keys: Vec<String> },
+    /// These hosts take part in gossip but are missing from this host's configuration.
+    UnlistedHosts { hosts: Vec<String>, keys: Vec<String> },
+    /// This host has loaded a new configuration that these peers have not.
+    ConfigPendingOnPeers { hosts: Vec<String> },
+    /// These peers have loaded a new configuration that this host has not.
+    ConfigPendingHere { hosts: Vec<String> },
+    /// No host is eligible to serve a service.
+    ServiceUnserved { service: String },
+    /// A host that was taken out of service keeps serving because no other host can.
+    LastResort { host: String, service: String, excluded: Excluded },
+    /// A service's health check is failing on a host.
+    ServiceUnhealthy { service: String, host: String, reason: String, failover: Failover },
+    /// A real server's health check is failing.
+    RealServerUnhealthy { service: String, server: String, reason: String },
+    /// A subsystem of this agent has a fault.
+    Local(LocalFault),
+    /// A secret rotation is unfinished. `accepted` lists this host's secrets, the newest first.
+    SecretRotation { accepted: Vec<SecretId>, file: String, stage: RotationStage },
+    /// These peers run an older release, which supports only `cluster_protocol`.
+    MixedVersions { hosts: Vec<String>, cluster_protocol: u8, own_protocol: u8 },
+    /// Without this host, the `remaining` hosts would have no quorum. Starting one of the `absent` hosts would restore it if
+    /// `one_suffices`; otherwise it takes several.
+    LeavingLosesQuorum {
+        host: String,
+        remaining: Vec<String>,
+        configured: usize,
+        absent: Vec<String>,
+        one_suffices: bool,
+    },
+}
+
+/// Why a host normally takes no new clients of a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Excluded {
+    Leaving,
+    Drained,
+    ZeroWeight,
+}
+
+/// What has happened to the clients of a service that is unhealthy on a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failover {
+    /// They have moved to healthy hosts.
+    Moved,
+    /// They stay, because the only healthy hosts are drained.
+    HealthyHostDrained,
+    /// They stay, because no host is healthy.
+    NoHealthyHost,
+    /// No host accepts them.
+    Unserved,
+}
+
+/// How a condition affects clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Severity {
+    /// Nothing is wrong yet. The status lists this under `notes`.
+    Notice,
+    /// Clients are still served, but with less redundancy or capacity.
+    Warning,
+    /// Clients get no reply, or replies from two hosts. This is `urgent` in the status.
+    Critical,
+}
+
+impl Condition {
+    pub fn code(&self) -> &'static Code {
+        match self {
+            Self::Held { reason, context, .. } => hold::code(reason, context),
+            Self::LeaseExpired => &cluster::LEASE_EXPIRED,
+            Self::NoAgreement { .. } => &cluster::NO_AGREEMENT,
+            Self::HostDown { .. } => &cluster::HOST_DOWN,
+            Self::NeverSeen { .. } => &cluster::HOST_NEVER_SEEN,
+            Self::Joining { .. } => &cluster::HOST_JOINING,
+            Self::SlowPeers { .. } => &cluster::HOST_SLOW,
+            Self::CannotReceive { .. } => &cluster::HOST_CANNOT_RECEIVE,
+            Self::SmallMtu { .. } => &network::MTU_TOO_SMALL,
+            Self::NotOnSegment { .. } => &network::HOST_NOT_ON_SEGMENT,
+            Self::ProtocolMismatch { .. } => &config::PROTOCOL_MISMATCH,
+            Self::SecretMismatch { .. } => &config::SECRET_MISMATCH,
+            Self::RejectedDatagrams { .. } => &network::GOSSIP_REJECTED,
+            Self::UndecodableMessages { .. } => &config::MESSAGES_UNDECODABLE,
+            Self::ConfigMismatch { .. } => &config::CONFIG_MISMATCH,
+            Self::UnlistedHosts { .. } => &config::HOST_NOT_IN_CONFIG,
+            Self::ConfigPendingOnPeers { .. } | Self::ConfigPendingHere { .. } => &config::CONFIG_PENDING,
+            Self::ServiceUnserved { .. } => &service::SERVICE_UNSERVED,
+            Self::LastResort { .. } => &service::LAST_RESORT,
+            Self::ServiceUnhealthy { .. } => &service::SERVICE_UNHEALTHY,
+            Self::RealServerUnhealthy { .. } => &service::REAL_SERVER_UNHEALTHY,
+            Self::Local(fault) => fault.code(),
+            Self::SecretRotation { .. } => &config::SECRET_ROTATION,
+            Self::MixedVersions { .. } => &config::MIXED_VERSIONS,
+            Self::LeavingLosesQuorum { .. } => &cluster::LEAVING_LOSES_QUORUM,
+        }
+    }
+
+    pub fn severity(&self) -> Severity {
+        match self {
+            Self::ServiceUnhealthy { failover: Failover::Moved, .. } => Severity::Warning,
+            Self::Held { outage: true, .. }
+            | Self::HostDown { partitioned: true, .. }
+            | Self::LeaseExpired
+            | Self::Local(LocalFault::GossipAddressMissing { .. })
+            | Self::ServiceUnserved { .. }
+            | Self::ServiceUnhealthy { .. } => Severity::Critical,
+            Self::MixedVersions { .. } | Self::LeavingLosesQuorum { .. } => Severity::Notice,
+            _ => Severity::Warning,
+        }
+    }
+
+    /// Returns the host, service or real server, for conditions that many of them can have at once.
+    pub fn subject(&self) -> Option<About> {
+        let state = self.kind();
+        match self {
+            Self::HostDown { host, .. } => Some(About::host(host, state)),
+            Self::ServiceUnserved { service } => Some(About::service(service, state)),
+            Self::ServiceUnhealthy { service, host: on, reason, .. }
+            | Self::RealServerUnhealthy { service, server: on, reason } => {
+                Some(About::service(service, state).on(on).because(Some(reason.clone())))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the `kind` of the status and of the metrics, which predates codes.
+    fn kind(&self) -> &'static str {
+        match self {
+            Self::Held { .. } => codes::HELD_KIND,
+            _ => self.code().kind(),
+        }
+    }
+}
+
+impl From<Condition> for Problem {
+    fn from(condition: Condition) -> Self {
+        let Text { what, advice } = condition.text();
+        let problem = Problem::new(what, advice).kind(condition.kind()).code(condition.code());
+        Problem {
+            about: condition.subject(),
+            ..problem.urgent_if(condition.severity() == Severity::Critical)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

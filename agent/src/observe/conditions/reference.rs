@@ -1,0 +1,74 @@
+//! The table of codes as text, for `onemac explain` and for docs/reference/conditions.md.
+
+use super::codes::{Code, SECTIONS};
+use crate::util::names::folded;
+
+const WIDTH: usize = 80;
+
+/// Lists every code with its title.
+pub fn list() -> String {
+    let width = Code::all().map(|code| code.id.len()).max().unwrap_or(0);
+    let section = |(heading, codes): &(&str, &[&Code])| {
+        let rows: String =
+            codes.iter().map(|code| format!("  {:width$}  {}\n", code.id, code.title)).collect();
+        format!("{heading}:\n{rows}")
+    };
+    SECTIONS.iter().map(section).collect::<Vec<_>>().join("\n")
+}
+
+/// Explains one code.
+pub fn explain(code: &Code) -> String {
+    let paragraph = |text: &str| folded(text.split(' '), WIDTH, 0).join("\n");
+    let action = format!("What to do: {}", code.action);
+    format!("{}: {}\n\n{}\n\n{}\n", code.id, code.title, paragraph(code.meaning), paragraph(&action))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    const INTRODUCTION: &str = "# Warning codes
+
+<!-- Generated from agent/src/observe/conditions/codes/. To update: ONEMAC_WRITE_DOCS=1 cargo test -p onemac --lib conditions -->
+
+Every warning has a stable code. `onemac status` shows it in square brackets, and `onemac status --json` has it in the `code`
+field. `onemac explain CODE` prints the explanation on this page. Scripts should match on the code, because the wording of a
+message can change between releases.
+
+`kind` is an older and coarser classification, which appears in the JSON and as a label of the `onemac_faults` metric. A warning
+that explains why the local host is not serving always has the kind `holds back`.
+";
+
+    fn page() -> String {
+        let paragraph = |text: &str| folded(text.split(' '), 120, 0).join("\n");
+        let mut page = INTRODUCTION.to_owned();
+        for (heading, codes) in SECTIONS {
+            page += &format!("\n## {heading}\n\n| Code | Summary | `kind` |\n|---|---|---|\n");
+            for Code { id, title, kinds, .. } in *codes {
+                let kinds: Vec<String> = kinds.iter().map(|kind| format!("`{kind}`")).collect();
+                page += &format!("| [`{id}`](#{id}) | {title} | {} |\n", kinds.join(", "));
+            }
+            for Code { id, meaning, action, .. } in *codes {
+                let action = format!("**What to do:** {action}");
+                page += &format!("\n### {id}\n\n{}\n\n{}\n", paragraph(meaning), paragraph(&action));
+            }
+        }
+        page
+    }
+
+    #[test]
+    fn reference_page_is_current() {
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/conditions.md");
+        if std::env::var_os("ONEMAC_WRITE_DOCS").is_some() {
+            std::fs::write(&file, page()).unwrap();
+        }
+        let stored = std::fs::read_to_string(&file).unwrap();
+        assert!(
+            stored == page(),
+            "{} is out of date: run this test with ONEMAC_WRITE_DOCS=1",
+            file.display()
+        );
+    }
+}

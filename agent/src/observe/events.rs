@@ -1,0 +1,418 @@
+//! Events for operators: one line for each, without repetition.
+//!
+//! [`Events::tell`] is the one source: it writes the line of the log and keeps the event for `onemac events`, the command of
+//! `on_event` and the page. Details for readers of the whole log go to `tracing` alone.
+
+use std::collections::VecDeque;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use clap::ValueEnum;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::storage::files;
+use crate::util::clock;
+
+/// Target of log lines that carry the fields of an event. They are for the journal alone: a text log turns this target off.
+pub const JOURNAL: &str = "journal";
+
+/// Number of events kept: weeks of a quiet cluster.
+const KEPT: usize = 500;
+/// Limit of an event's text, in bytes. An event fits into one page, and so into any pipe.
+const TEXT: usize = 1000;
+/// Time within which a repetition is the same event, if the same host or service had no other event in between.
+const AGAIN: Duration = Duration::from_secs(60);
+
+/// Type of an event. The names are a contract (docs/reference/events.md).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[value(rename_all = "snake_case")]
+pub enum Kind {
+    /// The agent has started and is joining the cluster.
+    Started,
+    /// The agent was restarted without interrupting traffic.
+    Restarted,
+    /// A host is up, for the first time or again.
+    HostAlive,
+    /// A host is down or unreachable.
+    HostGone,
+    /// A host is shutting down and handing over its slices.
+    HostLeaving,
+    /// A host has shut down gracefully.
+    HostLeft,
+    /// A host has cancelled its shutdown.
+    HostStays,
+    /// An operator has changed a host's share: drain, resume, weight.
+    Operator,
+    /// This host has taken over slices, or given some away.
+    SlicesMoved,
+    /// The health check of a service fails on a host.
+    ServiceIll,
+    /// The health check of a service succeeds again.
+    ServiceWell,
+    /// A real server has become unhealthy, as this host sees it.
+    ServerIll,
+    /// A real server has become healthy again.
+    ServerWell,
+    /// Clients reach other hosts but not this one; it gives its slices up.
+    Unreached,
+    /// Clients reach this host again.
+    Reached,
+    /// This host is running but must not serve.
+    HoldsBack,
+    /// The kernel of this host has stopped accepting because the lease expired; the host joins anew.
+    LeaseLapsed,
+    /// This host has stopped serving and is rejoining the cluster.
+    Rejoins,
+    /// Another program has changed the packet path; the agent has restored it.
+    Repaired,
+    /// The kernel has refused a change.
+    KernelRefused,
+    /// A new configuration is active.
+    Definition,
+    /// A warning about this host was raised.
+    Warning,
+    /// A warning about this host was resolved.
+    WarningOver,
+}
+
+impl Kind {
+    /// Returns the name as in JSON.
+    fn name(self) -> String {
+        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    }
+}
+
+/// Whether an event calls for attention.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Level {
+    Info,
+    Warning,
+}
+
+/// An event, as `onemac events --json` prints it. Keys may be added, never renamed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Event {
+    /// Number of the event, greater than that of the one before, also after a restart of the agent.
+    pub id: u64,
+    /// Time in RFC 3339, in UTC, with milliseconds.
+    pub time: String,
+    pub kind: Kind,
+    pub level: Level,
+    pub cluster: String,
+    /// Host whose agent reports the event.
+    pub reporter: String,
+    /// Host that the event concerns.
+    pub host: String,
+    /// Service that the event concerns, if any.
+    pub service: Option<String>,
+    /// Real servers that the event concerns, by address, with the port where that differs from the service's.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub servers: Vec<String>,
+    pub text: String,
+}
+
+impl Event {
+    /// Time since the event; zero if the clock went back.
+    fn age(&self, now: SystemTime) -> Duration {
+        let time = humantime::parse_rfc3339(&self.time).ok();
+        time.and_then(|time| now.duration_since(time).ok()).unwrap_or_default()
+    }
+}
+
+/// Event to be reported.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct News {
+    pub kind: Kind,
+    pub level: Level,
+    /// Host that the event concerns; none: this one.
+    pub host: Option<String>,
+    pub service: Option<String>,
+    pub servers: Vec<String>,
+    pub text: String,
+}
+
+impl News {
+    /// Creates an event about this host as a whole.
+    pub fn new(kind: Kind, level: Level, text: impl Into<String>) -> Self {
+        News { kind, level, host: None, service: None, servers: Vec::new(), text: text.into() }
+    }
+
+    /// Creates an event about this host that calls for attention.
+    pub fn warning(kind: Kind, text: impl Into<String>) -> Self {
+        Self::new(kind, Level::Warning, text)
+    }
+
+    #[cfg(test)]
+    pub fn host(self, host: impl Into<String>) -> Self {
+        News { host: Some(host.into()), ..self }
+    }
+
+    /// Sets the service that the event concerns.
+    pub fn service(self, service: impl Into<String>) -> Self {
+        News { service: Some(service.into()), ..self }
+    }
+
+    /// Sets the real servers that the event concerns.
+    pub fn servers(self, servers: Vec<String>) -> Self {
+        News { servers, ..self }
+    }
+}
+
+/// Last events of this agent. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct Events(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    cluster: String,
+    reporter: String,
+    /// Number before that of this agent's first event.
+    before: u64,
+    kept: Mutex<Kept>,
+    /// Number of the last event, for tasks that wait for the next.
+    last: watch::Sender<u64>,
+}
+
+#[derive(Debug, Default)]
+struct Kept {
+    last: u64,
+    events: VecDeque<Event>,
+}
+
+impl Events {
+    #[cfg(test)]
+    pub fn new(cluster: &str, reporter: &str) -> Self {
+        Self::with(cluster, reporter, VecDeque::new())
+    }
+
+    /// Creates the list with the events of the agent that this program has replaced, if it has.
+    pub fn open(run_dir: &Path, cluster: &str, reporter: &str) -> Self {
+        let file = path(run_dir);
+        let handed_over = files::read(&file);
+        let _ = fs::remove_file(&file);
+        Self::with(cluster, reporter, handed_over.unwrap_or_default())
+    }
+
+    fn with(cluster: &str, reporter: &str, events: VecDeque<Event>) -> Self {
+        // The number starts at the present time in milliseconds: no earlier agent has had so many events that its numbers exceed
+        // that.
+        let last = events.back().map_or(0, |event| event.id).max(clock::unix_ns() / 1_000_000);
+        let (cluster, reporter, kept) = (cluster.into(), reporter.into(), Mutex::new(Kept { last, events }));
+        let waiting = watch::Sender::new(last);
+        Events(Arc::new(Shared { cluster, reporter, before: last, kept, last: waiting }))
+    }
+
+    /// Leaves the events to the program that takes this one's place, or removes them again.
+    pub fn hand_over(&self, run_dir: &Path, whether: bool) {
+        let file = path(run_dir);
+        // Without the file the new agent lacks only the earlier events.
+        let _ =
+            if whether { files::write(&file, &self.0.kept.lock().events) } else { fs::remove_file(&file) };
+    }
+
+    /// Returns the number before that of this agent's first event.
+    pub fn before_own(&self) -> u64 {
+        self.0.before
+    }
+
+    /// Returns the number of the last event.
+    pub fn last(&self) -> u64 {
+        self.0.kept.lock().last
+    }
+
+    /// Writes the event to the log and keeps it.
+    pub fn tell(&self, news: News) {
+        let (level, text) = (news.level, news.text.clone());
+        match self.remember(news) {
+            Some(event) if tracing::enabled!(target: JOURNAL, tracing::Level::WARN) => {
+                log_fields(&event, &text)
+            }
+            _ if level == Level::Info => tracing::info!("{text}"),
+            _ => tracing::warn!("{text}"),
+        }
+    }
+
+    /// Keeps the event without a line for the log, which has one already, perhaps longer. Only the journal gets it, for its
+    /// fields.
+    pub fn keep(&self, news: News) {
+        if let Some(event) = self.remember(news) {
+            log_fields(&event, &event.text);
+        }
+    }
+
+    /// Adds the event to the list; none if it repeats the last one.
+    fn remember(&self, news: News) -> Option<Event> {
+        let News { kind, level, host, service, servers, mut text } = news;
+        let end = (0..=TEXT.min(text.len())).rev().find(|&end| text.is_char_boundary(end));
+        text.truncate(end.unwrap_or(0));
+        let host = host.unwrap_or_else(|| self.0.reporter.clone());
+        let now = SystemTime::UNIX_EPOCH + Duration::from_nanos(clock::unix_ns());
+        let mut kept = self.0.kept.lock();
+        let before = kept.events.iter().rev().find(|event| event.host == host && event.service == service);
+        if before.is_some_and(|event| (event.kind, &event.text) == (kind, &text) && event.age(now) < AGAIN) {
+            return None;
+        }
+        kept.last += 1;
+        let event = Event {
+            id: kept.last,
+            time: humantime::format_rfc3339_millis(now).to_string(),
+            kind,
+            level,
+            cluster: self.0.cluster.clone(),
+            reporter: self.0.reporter.clone(),
+            host,
+            service,
+            servers,
+            text,
+        };
+        if kept.events.len() == KEPT {
+            kept.events.pop_front();
+        }
+        kept.events.push_back(event.clone());
+        self.0.last.send_replace(kept.last);
+        Some(event)
+    }
+
+    /// Returns the events with a greater number than this, the oldest first.
+    pub fn after(&self, id: u64) -> Vec<Event> {
+        self.0.kept.lock().events.iter().filter(|event| event.id > id).cloned().collect()
+    }
+
+    /// Waits until there are events with a greater number than this.
+    pub async fn wait(&self, after: u64) {
+        let mut last = self.0.last.subscribe();
+        // The sender lives as long as `self`.
+        while self.after(after).is_empty() && last.changed().await.is_ok() {}
+    }
+}
+
+/// Writes an event to the journal, with fields that `journalctl` can select by.
+fn log_fields(event: &Event, text: &str) {
+    let Event { kind, cluster, host, service, .. } = event;
+    let (kind, service) = (kind.name(), service.as_deref());
+    macro_rules! tell {
+        ($level:ident) => {
+            tracing::$level!(
+                target: JOURNAL,
+                onemac_event = kind,
+                onemac_cluster = cluster,
+                onemac_host = host,
+                onemac_service = service,
+                "{text}"
+            )
+        };
+    }
+    match event.level {
+        Level::Info => tell!(info),
+        Level::Warning => tell!(warn),
+    }
+}
+
+fn path(run_dir: &Path) -> PathBuf {
+    run_dir.join("events.json")
+}
+
+#[cfg(test)]
+mod tests {
+    use onemac_testkit::damage::{self, Samples};
+
+    use super::*;
+
+    fn news(text: &str) -> News {
+        News::warning(Kind::Warning, text)
+    }
+
+    #[test]
+    fn the_last_events_are_kept_with_their_numbers() {
+        let events = Events::new("c", "a");
+        (0..KEPT + 3).for_each(|n| events.keep(news(&n.to_string()).host("b").service("dns")));
+        let kept = events.after(0);
+        assert_eq!((kept.len(), kept[0].text.as_str()), (KEPT, "3"));
+        assert_eq!(kept[KEPT - 1].id, events.last());
+        assert_eq!(events.after(events.last() - 1).len(), 1);
+        let json = serde_json::to_value(&kept[0]).unwrap();
+        assert_eq!(json["kind"], "warning");
+        assert_eq!(
+            (&json["reporter"], &json["host"], &json["service"]),
+            (&"a".into(), &"b".into(), &"dns".into())
+        );
+        // 2026-12-18T02:44:20.123Z
+        assert_eq!(kept[0].time.len(), 24, "{}", kept[0].time);
+    }
+
+    #[test]
+    fn a_long_text_is_cut_between_letters() {
+        let events = Events::new("c", "a");
+        events.keep(news(&"ö".repeat(TEXT)));
+        events.keep(news(&format!("x{}", "ö".repeat(TEXT))));
+        let lengths: Vec<usize> = events.after(0).iter().map(|event| event.text.len()).collect();
+        assert_eq!(lengths, [TEXT, TEXT - 1]);
+    }
+
+    #[test]
+    fn what_repeats_is_one_event_until_something_else_happens_there() {
+        let events = Events::new("c", "a");
+        for host in ["b", "b", "c", "b"] {
+            events.keep(news("again").host(host));
+        }
+        assert_eq!(events.after(0).len(), 2);
+        events.keep(News::new(Kind::WarningOver, Level::Info, "over").host("b"));
+        events.keep(news("again").host("b"));
+        assert_eq!(events.after(0).len(), 4);
+    }
+
+    #[test]
+    fn a_program_that_takes_the_place_has_the_events_and_greater_numbers() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let first = Events::open(dir, "c", "a");
+        first.keep(news("one"));
+        first.hand_over(dir, true);
+        let second = Events::open(dir, "c", "a");
+        second.keep(news("two"));
+        let events = second.after(0);
+        assert_eq!(events.iter().map(|event| event.text.as_str()).collect::<Vec<_>>(), ["one", "two"]);
+        assert!(events[0].id < events[1].id);
+        // An agent that starts later, after a crash, does not get them.
+        assert!(Events::open(dir, "c", "a").after(0).is_empty());
+        first.hand_over(dir, true);
+        first.hand_over(dir, false);
+        assert!(Events::open(dir, "c", "a").after(0).is_empty());
+    }
+
+    /// Programs that read the JSON compare strings, so the documentation must list exactly these.
+    #[test]
+    fn the_documentation_lists_every_kind() {
+        let page = include_str!("../../../docs/reference/events.md");
+        let (_, table) = page.split_once("\n| Kind | Meaning |\n|---|---|\n").unwrap();
+        let rows = table.lines().map_while(|line| line.strip_prefix("| `")?.split_once("` | "));
+        let listed: Vec<&str> = rows.map(|(kind, _)| kind).collect();
+        let kinds: Vec<String> = Kind::value_variants().iter().map(|kind| kind.name()).collect();
+        assert_eq!(listed, kinds);
+        for kind in Kind::value_variants() {
+            assert_eq!(serde_json::to_value(kind).unwrap(), kind.name().as_str());
+        }
+    }
+
+    /// Events that the agent before has left.
+    #[test]
+    fn damaged_events() {
+        let events = Events::new("c", "h1");
+        for (kind, text) in [(Kind::HostGone, "h2 is gone"), (Kind::Operator, "h3 is drained")] {
+            events.tell(News::new(kind, Level::Info, text).host("h2").service("dns"));
+        }
+        let left = serde_json::to_vec(&events.0.kept.lock().events).unwrap();
+        damage::hand("events", &Samples::of([left]), |bytes| {
+            let Ok(left) = serde_json::from_slice(bytes) else { return };
+            let events = Events::with("c", "h1", left);
+            events.remember(News::new(Kind::HostGone, Level::Info, "h2 is gone"));
+            drop(events.after(0));
+        });
+    }
+}

@@ -1,0 +1,197 @@
+//! The journal of systemd, by its own protocol: each line of the log is a datagram of fields, and an event has fields that
+//! `journalctl` can select by (docs/reference/events.md). Elsewhere the log is plain text.
+
+use std::fmt::{Debug, Write as _};
+use std::io::{self, Write};
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
+
+use nix::sys::stat::fstat;
+use tracing::field::{Field, Visit};
+use tracing::{Level, Subscriber};
+use tracing_subscriber::layer::{Context, Layer};
+
+use crate::observe::log::Log;
+
+/// Socket of the journal.
+const SOCKET: &str = "/run/systemd/journal/socket";
+/// Limit of a line's text, in bytes: that of the journal itself for lines of standard error.
+const TEXT: usize = 48 * 1024;
+
+/// Whether standard error goes to the journal: systemd names its socket, and a shell may have redirected the descriptor since.
+pub fn has_stderr() -> bool {
+    let own = fstat(io::stderr()).map(|own| format!("{}:{}", own.st_dev, own.st_ino));
+    std::env::var("JOURNAL_STREAM").is_ok_and(|named| own == Ok(named))
+}
+
+/// The journal as a destination of the log. Its socket may block, so only the log's own thread writes to it.
+pub struct Journal {
+    socket: UnixDatagram,
+    path: PathBuf,
+}
+
+impl Journal {
+    pub fn open() -> io::Result<Self> {
+        Self::at(Path::new(SOCKET))
+    }
+
+    fn at(path: &Path) -> io::Result<Self> {
+        Ok(Journal { socket: UnixDatagram::unbound()?, path: path.to_owned() })
+    }
+}
+
+impl Write for Journal {
+    fn write(&mut self, entry: &[u8]) -> io::Result<usize> {
+        // The path is looked up each time, so that a restarted journal gets the entry too.
+        self.socket.send_to(entry, &self.path)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Converts events of `tracing` into entries of the journal.
+pub struct Entries(pub Log);
+
+impl<S: Subscriber> Layer<S> for Entries {
+    fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
+        let mut entry = Entry::default();
+        event.record(&mut entry);
+        self.0.line(&entry.finish(*event.metadata().level()));
+    }
+}
+
+#[derive(Default)]
+struct Entry {
+    text: String,
+    fields: Vec<u8>,
+}
+
+impl Entry {
+    fn finish(mut self, level: Level) -> Vec<u8> {
+        let priority = match level {
+            Level::ERROR => "3",
+            Level::WARN => "4",
+            Level::INFO => "6",
+            _ => "7",
+        };
+        let end = (0..=TEXT.min(self.text.len())).rev().find(|&end| self.text.is_char_boundary(end));
+        self.text.truncate(end.unwrap_or(0));
+        let text = std::mem::take(&mut self.text);
+        self.add("MESSAGE", &text);
+        self.add("PRIORITY", priority);
+        self.add("SYSLOG_IDENTIFIER", "onemac");
+        self.fields
+    }
+
+    /// Adds a field in the form that allows line breaks: name, length, value.
+    fn add(&mut self, name: &str, value: &str) {
+        self.fields.extend(name.bytes().chain([b'\n']));
+        self.fields.extend((value.len() as u64).to_le_bytes());
+        self.fields.extend(value.bytes().chain([b'\n']));
+    }
+
+    fn record(&mut self, field: &Field, value: &str) {
+        match field.name() {
+            "message" => {
+                // Text from outside may contain control characters, for which `journalctl` would hide the whole text.
+                let shown = |letter: char| letter == '\n' || letter == '\t' || !letter.is_control();
+                for letter in value.chars() {
+                    match shown(letter) {
+                        true => self.text.push(letter),
+                        false => self.text.extend(letter.escape_default()),
+                    }
+                }
+            }
+            name if name.starts_with("onemac_") => self.add(&name.to_uppercase(), value),
+            name => drop(write!(self.text, " {name}={value}")),
+        }
+    }
+}
+
+impl Visit for Entry {
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        self.record(field, &format!("{value:?}"));
+    }
+
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.record(field, value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use std::time::Duration;
+
+    use tracing_subscriber::layer::SubscriberExt;
+
+    use super::*;
+    use crate::observe::events::{Events, Kind, News};
+
+    /// Receives the next entry and parses it as the journal does.
+    fn entry(journal: &UnixDatagram) -> BTreeMap<String, String> {
+        let mut datagram = vec![0; 1 << 18];
+        let length = journal.recv(&mut datagram).unwrap();
+        let (mut rest, mut fields) = (&datagram[..length], BTreeMap::new());
+        while let Some(end) = rest.iter().position(|&byte| byte == b'\n') {
+            let (name, value) = (&rest[..end], &rest[end + 1..]);
+            let length = u64::from_le_bytes(value[..8].try_into().unwrap()) as usize;
+            let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
+            fields.insert(text(name), text(&value[8..8 + length]));
+            assert_eq!(value[8 + length], b'\n');
+            rest = &value[9 + length..];
+        }
+        assert!(rest.is_empty());
+        fields
+    }
+
+    #[test]
+    fn a_journal_that_reads_nothing_keeps_nobody_waiting() {
+        let path = tempfile::tempdir().unwrap();
+        let path = path.path().join("file");
+        let journal = UnixDatagram::bind(&path).unwrap();
+        let log = Log::to(Journal::at(&path).unwrap()).unwrap();
+        let subscriber = tracing_subscriber::registry().with(Entries(log.clone()));
+        // More lines than the socket and the queue hold.
+        tracing::subscriber::with_default(subscriber, || (0..20_000).for_each(|n| tracing::info!("{n}")));
+        assert!(log.losses().lines > 0 && log.losses().goes_on);
+        assert!(!log.finish(Duration::from_millis(50)));
+        drop(journal);
+    }
+
+    #[test]
+    fn the_journal_gets_each_event_once_with_its_fields() {
+        let path = tempfile::tempdir().unwrap();
+        let path = path.path().join("file");
+        let journal = UnixDatagram::bind(&path).unwrap();
+        journal.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        let log = Log::to(Journal::at(&path).unwrap()).unwrap();
+        let subscriber = tracing_subscriber::registry().with(Entries(log));
+        tracing::subscriber::with_default(subscriber, || {
+            let events = Events::new("c", "a");
+            let ill =
+                || News::warning(Kind::ServiceIll, "it says \u{1b}[2J\nand more").host("b").service("dns");
+            events.tell(ill());
+            events.tell(ill());
+            events.keep(News::warning(Kind::HoldsBack, "deaf"));
+            tracing::info!(number = 7, "{}", "ö".repeat(TEXT));
+        });
+        let first = entry(&journal);
+        let field = |name: &str| first.get(name).map(String::as_str);
+        assert_eq!(field("MESSAGE"), Some("it says \\u{1b}[2J\nand more"));
+        assert_eq!((field("PRIORITY"), field("SYSLOG_IDENTIFIER")), (Some("4"), Some("onemac")));
+        assert_eq!((field("ONEMAC_EVENT"), field("ONEMAC_CLUSTER")), (Some("service_ill"), Some("c")));
+        assert_eq!((field("ONEMAC_HOST"), field("ONEMAC_SERVICE")), (Some("b"), Some("dns")));
+        // A repeated line stands in the log, but not among the events.
+        let again = entry(&journal);
+        assert!(again["MESSAGE"].starts_with("it says") && !again.contains_key("ONEMAC_EVENT"), "{again:?}");
+        let kept = entry(&journal);
+        assert_eq!((kept["ONEMAC_EVENT"].as_str(), kept["ONEMAC_HOST"].as_str()), ("holds_back", "a"));
+        assert!(!kept.contains_key("ONEMAC_SERVICE"));
+        let long = entry(&journal);
+        assert_eq!((long["MESSAGE"].len(), long["PRIORITY"].as_str()), (TEXT, "6"));
+    }
+}

@@ -1,0 +1,11 @@
+//! What operators see: conditions and their wording, events, logs, metrics and the web page.
+
+pub mod conditions;
+pub mod events;
+pub mod journal;
+pub mod log;
+pub mod metrics;
+pub mod observers;
+pub mod summary;
+pub mod traffic;
+pub mod warnings;

@@ -1,0 +1,361 @@
+//! The page for people: one picture of the cluster as this host sees it. Made here whole, so that it needs no script; the
+//! script only fetches it again.
+//!
+//! All text in it may come from others (names, answers of broken servers): [`Text`] escapes all of it.
+
+use std::collections::BTreeMap;
+use std::f64::consts::TAU;
+use std::fmt::{self, Display, Formatter, Write};
+
+use crate::control::messages::{Host, Service, Status};
+use crate::observe::conditions::host_state;
+use crate::observe::events::{Event, Level};
+use crate::observe::summary::{Trouble, troubles};
+use crate::observe::traffic::Rates;
+use crate::util::names::{counted, some};
+
+/// `/page.css`.
+pub const STYLE: &str = include_str!("page.css");
+/// `/page.js`.
+pub const SCRIPT: &str = include_str!("page.js");
+
+/// Number of events that are shown.
+const EVENTS: usize = 100;
+/// Number of colours for hosts; names tell them apart.
+const COLOURS: usize = 8;
+/// Radii in the ring, in its own units: the middle of the band, and of the names around it.
+const BAND: f64 = 70.0;
+const NAMES: f64 = 96.0;
+
+/// Text from others, escaped when it is written.
+struct Text<T>(T);
+
+impl<T: Display> Display for Text<T> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        for letter in self.0.to_string().chars() {
+            match letter {
+                '&' => f.write_str("&amp;")?,
+                '<' => f.write_str("&lt;")?,
+                '>' => f.write_str("&gt;")?,
+                '"' => f.write_str("&quot;")?,
+                '\'' => f.write_str("&#39;")?,
+                letter => f.write_char(letter)?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The whole page.
+pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
+    let s = status;
+    let vips: Vec<String> = s.vips.iter().map(ToString::to_string).collect();
+    let troubles = troubles(s);
+    format!(
+        r#"<!doctype html>
+<html lang="en">
+<head>
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width">
+<meta name="color-scheme" content="light dark">
+<title>{cluster} – onemac on {host}</title>
+<link rel="stylesheet" href="/page.css">
+<link rel="icon" href="data:,">
+<noscript><meta http-equiv="refresh" content="5"></noscript>
+<script src="/page.js" defer></script>
+</head>
+<body>
+<p id="silence" role="status" hidden></p>
+<main>
+<header>
+<h1>{cluster}</h1>
+<p>{vips} <span class="mac">MAC {mac}</span></p>
+</header>
+{verdict}{problems}
+<section class="rings" aria-label="Share of clients per host">
+{rings}</section>
+<section>
+<h2>Hosts</h2>
+<div class="wide"><table>
+<thead><tr><th>Host<th>State<th>Last seen<th>Share<th>Services</thead>
+<tbody>
+{hosts}</tbody>
+</table></div>
+</section>
+<section>
+<h2>This host: {host}</h2>
+<dl>
+{here}</dl>
+</section>
+<section>
+<h2>Events</h2>
+<ol class="events">
+{events}</ol>
+</section>
+</main>
+</body>
+</html>
+"#,
+        cluster = Text(&s.cluster),
+        host = Text(&s.host),
+        vips = Text(vips.join(" ")),
+        mac = Text(&s.mac),
+        verdict = verdict(s, troubles.len()),
+        problems = troubles.iter().map(problem).collect::<String>(),
+        rings = s.services.iter().map(|service| ring(s, service)).collect::<String>(),
+        hosts = s.hosts.iter().enumerate().map(|(i, h)| row(s, i, h)).collect::<String>(),
+        here = here(s, rates),
+        events = list(events),
+    )
+}
+
+/// One line: whether all is well.
+fn verdict(s: &Status, troubles: usize) -> String {
+    let alive = s.hosts.iter().filter(|h| h.alive).count();
+    let (class, mark, word) = match troubles {
+        0 => ("well", "✓", "No warnings".to_owned()),
+        n => ("ill", "!", counted(n as u64, "warning")),
+    };
+    let heard = match s.hosts.len() {
+        all if alive <= 1 && all > 1 => format!("{} cannot reach any other host", Text(&s.host)),
+        all => format!("{alive} of {all} hosts are up"),
+    };
+    format!(r#"<p class="verdict {class}"><b>{mark}</b> {word}. {heard}.</p>"#)
+}
+
+fn problem(trouble: &Trouble) -> String {
+    let what: String = trouble.lines().map(|what| format!("<b>{}</b>", Text(what))).collect();
+    format!(r#"<div class="problem">{what}<p>{}</p></div>"#, Text(&trouble.remedy))
+}
+
+/// Ring that shows each host's present share of a service.
+fn ring(s: &Status, service: &Service) -> String {
+    let all = f64::from(s.slices.max(1));
+    let (mut arcs, mut names, mut told) = (String::new(), String::new(), Vec::new());
+    let mut from = 0.0;
+    for (i, host) in s.hosts.iter().enumerate() {
+        let slices = f64::from(host.slices.get(&service.name).copied().unwrap_or(0)).min(all - from);
+        if slices <= 0.0 {
+            continue;
+        }
+        let share = slices * 100.0 / all;
+        // A gap between neighbours, unless there is one host alone.
+        let arc = if slices < all { (slices - all / 250.0).max(all / 500.0) } else { all };
+        let _ = write!(
+            arcs,
+            r#"<circle class="c{}" r="{BAND}" pathLength="{all}" stroke-dasharray="{arc:.1} {:.1}" stroke-dashoffset="{:.1}"/>"#,
+            i % COLOURS,
+            all - arc,
+            -from
+        );
+        let middle = (from + slices / 2.0) / all * TAU;
+        if share >= 4.0 {
+            let (x, y) = (NAMES * middle.sin(), -NAMES * middle.cos());
+            let anchor = if x > 20.0 {
+                "start"
+            } else if x < -20.0 {
+                "end"
+            } else {
+                "middle"
+            };
+            let name = Text(&host.name);
+            let _ =
+                write!(names, r#"<text x="{x:.1}" y="{:.1}" text-anchor="{anchor}">{name}</text>"#, y + 4.0);
+        }
+        told.push(format!("{} {share:.0} %", host.name));
+        from += slices;
+    }
+    if from < all {
+        told.push(match &*service.mode {
+            "off" => "off".into(),
+            _ => format!("not served {:.0} %", (all - from) * 100.0 / all),
+        });
+    }
+    let moves = match service.unsettled {
+        0 => String::new(),
+        n => format!(r#"<tspan x="0" dy="15">{n} moving</tspan>"#),
+    };
+    let answers = |h: &Host| {
+        h.slices.get(&service.name).is_some_and(|slices| *slices > 0)
+            && h.services.get(&service.name).is_none_or(|standing| standing.healthy)
+    };
+    let nobody = match from {
+        0.0 => r#"<tspan x="0" dy="15">not served</tspan>"#,
+        _ if !s.hosts.iter().any(answers) => r#"<tspan class="ill" x="0" dy="15">no healthy host</tspan>"#,
+        _ => "",
+    };
+    format!(
+        r#"<svg viewBox="-150 -112 300 224" role="img" aria-label="{}: {}">
+<circle class="nobody" r="{BAND}"/>
+<g transform="rotate(-90)">{arcs}</g>
+<g class="names">{names}</g>
+<text class="service" y="4">{}{moves}{nobody}</text>
+</svg>
+"#,
+        Text(&service.name),
+        Text(told.join(", ")),
+        Text(&service.name),
+    )
+}
+
+/// A row of the table of hosts.
+fn row(s: &Status, i: usize, h: &Host) -> String {
+    let mark = match h.state.as_str() {
+        "serving" => "●",
+        "draining" | "leaving" => "▼",
+        "joining" => "▲",
+        _ => "✕",
+    };
+    let heard = match h.heard_ms {
+        _ if h.name == s.host => "this host".into(),
+        None => "never".into(),
+        Some(ms) if ms < 10_000 => format!("{ms} ms ago"),
+        Some(ms) => format!("{} ago", age(ms / 1000)),
+    };
+    let share = s.share(h) * 100.0;
+    // The reasons of illnesses stand above the table.
+    let mut reasons: BTreeMap<(bool, &str), Vec<&String>> = BTreeMap::new();
+    for (service, standing) in h.services.iter().filter(|_| h.alive) {
+        let why = standing.why.as_deref().map(|why| if standing.healthy { why } else { "unhealthy" });
+        reasons.entry((standing.healthy, why.unwrap_or_default())).or_default().push(service);
+    }
+    let mut services: Vec<String> = Vec::new();
+    for ((healthy, why), names) in reasons.iter().filter(|((_, why), _)| !why.is_empty()) {
+        let class = if *healthy { "" } else { r#" class="ill""# };
+        services.push(format!("<span{class}>{}: {}</span>", Text(some(names)), Text(why)));
+    }
+    if h.blind {
+        services.push(r#"<span class="ill">receives no VIP traffic</span>"#.into());
+    }
+    if h.connections > 0 {
+        services.push(format!(
+            "{} connections left on {} slices that it has handed over",
+            h.connections, h.moving
+        ));
+    }
+    if services.is_empty() {
+        services.push(if h.alive { "✓ all" } else { "–" }.into());
+    }
+    format!(
+        r#"<tr class="{}"><th scope="row"><i class="c{}"></i>{}<td>{mark} {}<td>{heard}<td><meter max="100" value="{share:.1}">{share:.0} %</meter> {share:.1} %<td>{}
+"#,
+        Text(&h.state),
+        i % COLOURS,
+        Text(&h.name),
+        Text(host_state(&h.state)),
+        services.join("<br>"),
+    )
+}
+
+/// Details of this host alone.
+fn here(s: &Status, rates: Option<Rates>) -> String {
+    let view = match (&s.view.id, s.view.agreed) {
+        (None, _) => "none yet".into(),
+        (Some(id), true) => format!("{id}, agreed"),
+        (Some(id), false) => format!("{id}, not agreed for {:.1} s", s.view.disagreed_ms as f64 / 1000.0),
+    };
+    let lapses = s.counters.leases_lapsed;
+    let mut items = vec![
+        ("Lease", format!("{} ms remaining; expired {lapses} times since the agent started", s.lease_ms)),
+        ("Membership view", view),
+    ];
+    if let Some(rates) = rates {
+        items.push(("Traffic", format!("{}: {rates}", s.device)));
+    }
+    if let Some(table) = s.conntrack {
+        items.push(("Connections", format!("{} of {} conntrack entries in use", table.count, table.max)));
+    }
+    let up = crate::util::clock::unix_ns() / 1_000_000_000;
+    items.push((
+        "Agent",
+        format!("{}, up {}", env!("CARGO_PKG_VERSION"), age(up.saturating_sub(s.counters.started_s))),
+    ));
+    items.iter().map(|(what, is)| format!("<dt>{what}<dd>{}\n", Text(is))).collect()
+}
+
+/// The list of events, the newest first.
+fn list(events: &[Event]) -> String {
+    let item = |event: &Event| {
+        let (class, mark) = match event.level {
+            Level::Warning => ("warning", "!"),
+            Level::Info => ("", ""),
+        };
+        let short = event.time.get(5..19).unwrap_or(&event.time).replace('T', " ");
+        format!(
+            r#"<li class="{class}"><time datetime="{}">{}</time><b>{mark}</b><span>{}{}</span>
+"#,
+            Text(&event.time),
+            Text(short),
+            subject(event),
+            Text(&event.text),
+        )
+    };
+    match events.is_empty() {
+        true => "<li>No events yet.\n".into(),
+        false => events.iter().rev().take(EVENTS).map(item).collect(),
+    }
+}
+
+/// The host's name, if the event's text does not have it.
+fn subject(event: &Event) -> String {
+    match event.text.contains(&event.host) {
+        true => String::new(),
+        false => format!("<em>{}</em> ", Text(&event.host)),
+    }
+}
+
+/// A time in its largest unit.
+fn age(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::messages::{Warning, example};
+    use crate::observe::events::{Events, Kind, News};
+
+    #[test]
+    fn untrusted_text_is_escaped() {
+        let evil = "<script>alert('1')</script>\"&";
+        let mut status = example();
+        status.cluster = evil.into();
+        status.host = evil.into();
+        status.mac = evil.into();
+        status.device = evil.into();
+        status.view.id = Some(evil.into());
+        status.warnings = vec![Warning::new(evil, evil)];
+        status.services[0].name = evil.into();
+        for host in &mut status.hosts {
+            host.name = evil.into();
+            host.state = evil.into();
+            host.slices = [(evil.into(), 512)].into();
+            for standing in host.services.values_mut() {
+                standing.why = Some(evil.into());
+            }
+        }
+        let events = Events::new(evil, evil);
+        events.keep(News::warning(Kind::Warning, evil).service(evil));
+        events.keep(News::warning(Kind::Warning, "x").host(evil));
+        let page = html(
+            &status,
+            Some(Rates { received: 1.0, accepted: None, sent: 2.0, dropped: None }),
+            &events.after(0),
+        );
+        assert!(!page.contains("<script>") && !page.contains("alert('"), "{page}");
+        assert!(page.contains("&lt;script&gt;alert(&#39;1&#39;)&lt;/script&gt;&quot;&amp;"));
+    }
+
+    #[test]
+    fn ring_has_an_accessible_label() {
+        let mut status = example();
+        assert!(html(&status, None, &[]).contains(r#"aria-label="dns: a 50 %, b 50 %""#));
+        status.hosts[1].slices.clear();
+        assert!(html(&status, None, &[]).contains(r#"aria-label="dns: a 50 %, not served 50 %""#));
+    }
+}

@@ -1,0 +1,295 @@
+//! Summarises the status's warnings for people: urgent ones come first, those with the same advice are listed together, and those
+//! with the same cause are merged into one sentence. The JSON status lists each warning separately.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::control::messages::{About, Status, Warning};
+use crate::observe::conditions::{Unhealthy, subject_state};
+use crate::util::names::{natural, some};
+
+/// Maximum length of a health check's error, in characters. A check command can print anything, but an ordinary error must fit,
+/// because it often ends with the fix.
+const ERROR_CHARS: usize = 300;
+/// Maximum number of sentences above one remedy.
+const SENTENCES: usize = 3;
+
+/// Warnings with the same code and advice.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Trouble {
+    /// Empty if the agent is of a release without codes.
+    pub code: String,
+    /// One sentence for each cause.
+    pub what: Vec<String>,
+    pub remedy: String,
+}
+
+impl Trouble {
+    /// Returns the sentences, each followed by the code.
+    pub fn lines(&self) -> impl Iterator<Item = String> {
+        self.what.iter().map(|what| with_code(what, &self.code))
+    }
+}
+
+pub fn with_code(what: &str, code: &str) -> String {
+    if code.is_empty() { what.into() } else { format!("{what} [{code}]") }
+}
+
+/// State of services or hosts, with the part of the reason that they have in common.
+type Cause = (String, Option<String>);
+
+/// Groups the warnings of a status.
+pub fn troubles(status: &Status) -> Vec<Trouble> {
+    let mut groups: Vec<Vec<&Warning>> = Vec::new();
+    let mut warnings: Vec<&Warning> =
+        status.warnings.iter().filter(|it| !is_caused_by_firewall(it, status)).collect();
+    // The sort is stable, so the agent's order is kept otherwise.
+    warnings.sort_by_key(|warning| !warning.urgent);
+    for warning in warnings {
+        match groups
+            .iter_mut()
+            .find(|group| (&group[0].code, &group[0].advice) == (&warning.code, &warning.advice))
+        {
+            Some(group) => group.push(warning),
+            None => groups.push(vec![warning]),
+        }
+    }
+    let alive = status.hosts.iter().filter(|host| host.alive).map(|host| host.name.as_str()).collect();
+    let trouble = |group: Vec<&Warning>| Trouble {
+        code: group[0].code.clone(),
+        what: sentences(&group, &alive),
+        remedy: group[0].advice.clone(),
+    };
+    groups.into_iter().map(trouble).collect()
+}
+
+/// Whether a service is unhealthy on this host while the local firewall blocks it. The firewall's warning then has the better
+/// advice.
+fn is_caused_by_firewall(warning: &Warning, status: &Status) -> bool {
+    let Some(About { service: Some(service), on: Some(host), .. }) = &warning.about else { return false };
+    *host == status.host && status.warnings.iter().any(|other| other.blocked_services.contains(service))
+}
+
+/// Faults with one cause.
+#[derive(Default)]
+struct Group<'a> {
+    /// Places of each service; the name is empty for whole hosts.
+    services: BTreeMap<&'a str, BTreeSet<&'a str>>,
+    /// Errors as they were given.
+    errors: BTreeSet<&'a str>,
+    warnings: Vec<&'a str>,
+}
+
+/// Sentence about one fault that some services or hosts share.
+struct Sentence<'a> {
+    services: Vec<&'a str>,
+    places: BTreeSet<&'a str>,
+    state: String,
+    why: Option<String>,
+}
+
+fn sentences(warnings: &[&Warning], alive: &BTreeSet<&str>) -> Vec<String> {
+    let mut what: Vec<String> = Vec::new();
+    let mut groups: BTreeMap<Cause, Group<'_>> = BTreeMap::new();
+    for warning in warnings {
+        match &warning.about {
+            None => what.push(warning.what.clone()),
+            Some(about) => {
+                let group = groups.entry(cause(about)).or_default();
+                let service = about.service.as_deref().unwrap_or_default();
+                group.services.entry(service).or_default().extend(about.on.as_deref());
+                group.errors.extend(about.why.as_deref());
+                group.warnings.push(&warning.what);
+            }
+        }
+    }
+    let mut told: Vec<Sentence<'_>> = Vec::new();
+    for ((state, why), Group { services, errors, warnings }) in groups {
+        if let ([one], true) = (&warnings[..], errors.is_empty()) {
+            what.push((*one).to_owned());
+            continue;
+        }
+        let why = match errors.len() {
+            1 => errors.first().map(|error| brief(&Unhealthy::decode(error).to_string())),
+            _ => why,
+        };
+        let mut by_places: BTreeMap<BTreeSet<&str>, Vec<&str>> = BTreeMap::new();
+        for (service, places) in services {
+            by_places.entry(places).or_default().push(service);
+        }
+        let sentence =
+            |(places, services)| Sentence { services, places, state: state.clone(), why: why.clone() };
+        told.extend(by_places.into_iter().map(sentence));
+    }
+    told.sort_by_key(|it| Reverse(it.services.len() * it.places.len().max(1)));
+    let rest = if told.len() > SENTENCES { told.split_off(SENTENCES - 1) } else { Vec::new() };
+    what.extend(told.into_iter().map(|it| it.text(alive)));
+    if let Some(first) = rest.first() {
+        let services: BTreeSet<&str> = rest.iter().flat_map(|it| &it.services).copied().collect();
+        let why = Some("various other errors, see `onemac status --json`".to_owned());
+        let rest = Sentence {
+            services: services.into_iter().collect(),
+            places: BTreeSet::new(),
+            state: first.state.clone(),
+            why,
+        };
+        what.push(rest.text(alive));
+    }
+    what
+}
+
+impl Sentence<'_> {
+    fn text(mut self, alive: &BTreeSet<&str>) -> String {
+        self.services.sort_by_cached_key(|service| natural(service));
+        let mut places: Vec<&str> = self.places.iter().copied().collect();
+        places.sort_by_cached_key(|place| natural(place));
+        let is_host = self.services == [""];
+        let subjects = if is_host { &places } else { &self.services };
+        let noun = if is_host { "host" } else { "service" };
+        let (plural, is) = if subjects.len() == 1 { ("", "is") } else { ("s", "are") };
+        let mut text = format!("{noun}{plural} {} {is} {}", some(subjects), subject_state(&self.state));
+        if !is_host && !places.is_empty() {
+            text += &match places.len() > 2 && self.places == *alive {
+                true => format!(" on all {} hosts", places.len()),
+                false => format!(" on {}", some(&places)),
+            };
+        }
+        match self.why {
+            Some(why) => text + ": " + &why,
+            None => text,
+        }
+    }
+}
+
+/// The cause without what differs from service to service: the address that was asked, and the number of the others.
+fn cause(about: &About) -> Cause {
+    let short = |why: &String| {
+        let why = &Unhealthy::decode(why).to_string();
+        let why = match why.split_once(": ") {
+            Some((place, rest)) if place.rsplit_once('/').is_some_and(|(it, _)| is_address(it)) => rest,
+            _ => why,
+        };
+        let why = why.split(" (").next().unwrap_or(why);
+        brief(why)
+    };
+    (about.state.clone(), about.why.as_ref().map(short))
+}
+
+fn is_address(text: &str) -> bool {
+    text.parse::<std::net::SocketAddr>().is_ok()
+}
+
+/// The beginning of a text, in one line and without what no terminal shows.
+fn brief(text: &str) -> String {
+    let is_shown = |c: &char| !c.is_control() && *c != char::REPLACEMENT_CHARACTER;
+    let shown: String = text.chars().filter(is_shown).collect();
+    let line = shown.split_whitespace().collect::<Vec<_>>().join(" ");
+    match line.char_indices().nth(ERROR_CHARS) {
+        Some((end, _)) => format!("{}...", line[..end].trim_end()),
+        None => line,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::messages::{Problem, example};
+    use crate::observe::conditions::{Condition, Failover};
+
+    fn unhealthy(service: &str, host: &str, reason: &str) -> Warning {
+        let (service, host, reason) = (service.into(), host.into(), reason.into());
+        Problem::from(Condition::ServiceUnhealthy { service, host, reason, failover: Failover::Moved }).into()
+    }
+
+    fn down(host: &str) -> Warning {
+        Problem::from(Condition::HostDown {
+            host: host.into(),
+            silent_s: 9,
+            partitioned: false,
+            serving: true,
+        })
+        .into()
+    }
+
+    /// The sentences above the remedies, for services that are ill: name, place, reason.
+    fn told(ill: &[(&str, &str, &str)]) -> Vec<String> {
+        let mut status = example();
+        let mut third = status.hosts[0].clone();
+        third.name = "c".into();
+        status.hosts.push(third);
+        for (service, on, why) in ill {
+            status.warnings.push(unhealthy(service, on, why));
+        }
+        let troubles = troubles(&status);
+        assert_eq!(troubles.len(), 1, "{troubles:?}");
+        troubles.into_iter().flat_map(|trouble| trouble.what).collect()
+    }
+
+    #[test]
+    fn same_cause_is_merged() {
+        let refused = "192.0.2.53:25/tcp: connection refused (1 more failed)";
+        assert_eq!(told(&[("mail", "b", refused)]), [format!("service mail is unhealthy on b: {refused}")]);
+        let everywhere = ["a", "b", "c"].map(|host| ("mail", host, refused));
+        assert_eq!(told(&everywhere), [format!("service mail is unhealthy on all 3 hosts: {refused}")]);
+        let other = "[2001:db8::53]:80/tcp: connection refused";
+        let both = [("mail", "a", refused), ("web", "a", other), ("dns", "b", "SERVFAIL")];
+        assert_eq!(
+            told(&both),
+            [
+                "services mail, web are unhealthy on a: connection refused",
+                "service dns is unhealthy on b: SERVFAIL"
+            ]
+        );
+    }
+
+    #[test]
+    fn advice_at_the_end_of_an_error_is_kept() {
+        let error = "/usr/bin/killall exited with status 1: haproxy(7): Operation not permitted haproxy: no process found \
+                     (the check runs as nobody; set `user: root` if it needs privileges)";
+        assert_eq!(told(&[("web", "a", error)]), [format!("service web is unhealthy on a: {error}")]);
+    }
+
+    #[test]
+    fn long_errors_and_many_causes_are_shortened() {
+        let long = "y ".repeat(500_000);
+        let said = told(&[
+            ("a", "a", &long),
+            ("b", "a", "\u{fffd}ELF\u{fffd}\u{fffd} \n x"),
+            ("c", "a", "1"),
+            ("d", "a", "2"),
+        ]);
+        assert!(said.iter().all(|line| line.len() < ERROR_CHARS + 40), "{said:?}");
+        assert_eq!(said.len(), SENTENCES);
+        let binary = told(&[("b", "a", "\u{fffd}ELF\u{fffd}\u{fffd} \n x")]);
+        assert_eq!(binary, ["service b is unhealthy on a: ELF x"]);
+    }
+
+    #[test]
+    fn firewall_warning_replaces_the_health_warning_that_it_explains() {
+        let mut status = example();
+        let firewall = Warning { blocked_services: vec!["web".into()], ..Warning::new("blocked", "accept") };
+        let failing = [("web", "a"), ("web", "b"), ("dns", "a")];
+        status.warnings = failing.map(|(service, host)| unhealthy(service, host, "timeout")).into();
+        status.warnings.push(firewall);
+        let shown: Vec<String> = troubles(&status).into_iter().flat_map(|trouble| trouble.what).collect();
+        assert_eq!(
+            shown,
+            ["service dns is unhealthy on a: timeout", "service web is unhealthy on b: timeout", "blocked"]
+        );
+    }
+
+    #[test]
+    fn urgent_warnings_come_first() {
+        let mut status = example();
+        status.warnings = vec![
+            Warning::new("log lines are lost", "look"),
+            down("b"),
+            Problem::new("outage", "resume").urgent_if(true).into(),
+        ];
+        let first =
+            |status: &Status| troubles(status).into_iter().map(|it| it.what[0].clone()).collect::<Vec<_>>();
+        assert_eq!(first(&status), ["outage", "log lines are lost", "host b is down: no heartbeat for 9 s"]);
+        status.warnings.push(down("a"));
+        assert_eq!(first(&status)[2], "hosts a, b are down");
+    }
+}

@@ -1,0 +1,173 @@
+//! Present faults of this machine, for the log and for `onemac status`.
+//!
+//! A part of the agent that notices a fault raises a warning under a key of its own, and clears it when the fault is over. The
+//! log gets a line when a warning begins, when its text changes, and when it ends; the status lists the present ones.
+//! The key is the warning's `kind` in the status, and selects its code in [`crate::observe::conditions::codes`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use onemac_core::time::Time;
+use parking_lot::Mutex;
+
+use crate::control::messages::Warning;
+use crate::observe::conditions::{Code, Condition, LocalFault, Text};
+use crate::observe::events::{Events, Kind, Level, News};
+use crate::util::clock;
+
+/// Key of the warning that the command of `on_event` fails.
+const ON_EVENT: &str = "on_event";
+
+/// Keys of warnings about faults that harm this host's clients, or soon will: the operators of all hosts see them.
+const OF_CLIENTS: [&str; 10] = [
+    "IPv6",
+    "conntrack",
+    "firewall",
+    "gossip address",
+    "loss",
+    "misdirected",
+    "rp_filter",
+    "shared address taken",
+    "way back of IPv4",
+    "way back of IPv6",
+];
+
+/// Present warnings. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct Warnings {
+    standing: Arc<Mutex<BTreeMap<String, Warning>>>,
+    /// Ends of the warnings about faults that were over at once.
+    ends: Arc<Mutex<BTreeMap<&'static str, Time>>>,
+    events: Events,
+}
+
+impl Warnings {
+    /// Creates an empty list. Each beginning and end becomes an event.
+    pub fn new(events: Events) -> Self {
+        Warnings { events, ..Warnings::default() }
+    }
+
+    /// Returns the events, for parts of the agent that report something already over.
+    pub fn events(&self) -> &Events {
+        &self.events
+    }
+
+    /// Raises a warning, with advice, until [`clear`](Self::clear).
+    pub fn raise(&self, key: &str, what: impl Into<String>, advice: impl Into<String>) {
+        self.raise_warning(key, Warning::new(what, advice));
+    }
+
+    /// Like [`raise`](Self::raise), for a warning with more fields. Its code comes from the key.
+    pub fn raise_warning(&self, key: &str, warning: Warning) {
+        let warning = warning.code(Code::of_kind(key));
+        let before = self.standing.lock().insert(key.to_owned(), warning.clone());
+        let line = format!("{} [{}]; {}", warning.what, warning.code, warning.advice);
+        match before {
+            // The command of `on_event` would get its own failure.
+            None if key == ON_EVENT => tracing::warn!("{line}"),
+            None => self.events.tell(News::warning(Kind::Warning, line)),
+            Some(before) if before != warning => tracing::warn!("{line}"),
+            Some(_) => {}
+        }
+    }
+
+    /// Raises a warning if there is a fault, and clears it if not.
+    pub fn set(&self, key: &str, what: Option<impl Into<String>>, advice: impl Into<String>) {
+        what.map_or_else(|| self.clear(key), |what| self.raise(key, what, advice));
+    }
+
+    /// Raises a warning that ends by itself after this time.
+    pub fn raise_for(&self, key: &'static str, lasts: Duration, what: impl Into<String>, advice: &str) {
+        self.ends.lock().insert(key, clock::now() + lasts);
+        self.raise(key, what, advice);
+    }
+
+    /// Raises a fault with this code, or clears it if there is none.
+    pub fn set_fault(&self, code: &Code, fault: Option<LocalFault>) {
+        match fault.map(|fault| Condition::Local(fault).text()) {
+            Some(Text { what, advice }) => self.raise(code.kind(), what, advice),
+            None => self.clear(code.kind()),
+        }
+    }
+
+    /// Raises a fault that clears itself after this time.
+    pub fn raise_fault_for(&self, lasts: Duration, fault: LocalFault) {
+        let code = fault.code();
+        self.ends.lock().insert(code.kind(), clock::now() + lasts);
+        self.set_fault(code, Some(fault));
+    }
+
+    /// Clears the warnings whose time is over.
+    pub fn expire(&self, now: Time) {
+        self.ends.lock().retain(|key, end| {
+            let stands = now < *end;
+            if !stands {
+                self.clear(key);
+            }
+            stands
+        });
+    }
+
+    pub fn clear(&self, key: &str) {
+        let Some(Warning { what, .. }) = self.standing.lock().remove(key) else { return };
+        match key {
+            ON_EVENT => tracing::info!("resolved: {what}"),
+            _ => self.events.tell(News::new(Kind::WarningOver, Level::Info, format!("resolved: {what}"))),
+        }
+    }
+
+    /// Returns the warning of this key, if it stands.
+    pub fn standing(&self, key: &str) -> Option<Warning> {
+        self.standing.lock().get(key).cloned()
+    }
+
+    /// Returns the present warnings, in the order of their keys.
+    pub fn list(&self) -> Vec<Warning> {
+        let urgent = |key: &String| OF_CLIENTS.contains(&key.as_str());
+        let standing = self.standing.lock();
+        let of_kind =
+            |(key, it): (&String, &Warning)| Warning { kind: key.clone(), urgent: urgent(key), ..it.clone() };
+        standing.iter().map(of_kind).collect()
+    }
+
+    /// Returns the present warnings about faults that harm this host's clients.
+    pub fn of_clients(&self) -> Vec<Warning> {
+        let standing = self.standing.lock();
+        OF_CLIENTS.iter().filter_map(|key| standing.get(*key).cloned()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_selects_the_code() {
+        let warnings = Warnings::default();
+        for key in OF_CLIENTS {
+            warnings.raise(key, "what", "advice");
+        }
+        let listed = warnings.list();
+        assert!(listed.iter().all(|warning| warning.code != "other"), "{listed:?}");
+        assert_eq!(warnings.standing("conntrack").unwrap().code, "conntrack-full");
+    }
+
+    #[test]
+    fn warning_is_listed_until_cleared() {
+        let warnings = Warnings::default();
+        warnings.raise("arp", "nobody answers", "do this");
+        warnings.clone().raise("arp", "nobody answers at all", "do that");
+        let listed = warnings.list();
+        assert_eq!(listed.len(), 1);
+        assert_eq!(
+            (listed[0].what.as_str(), listed[0].advice.as_str()),
+            ("nobody answers at all", "do that")
+        );
+        warnings.clear("arp");
+        warnings.set("arp", None::<&str>, "");
+        assert!(warnings.list().is_empty());
+        let told: Vec<Kind> = warnings.events().after(0).iter().map(|event| event.kind).collect();
+        assert_eq!(told, [Kind::Warning, Kind::WarningOver], "another text of the same is in the log alone");
+    }
+}

@@ -1,0 +1,94 @@
+//! A definition from another host (`onemac apply`): the file is replaced, and the former one stays beside it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use onemac_definition::Definition;
+
+use crate::config::setup;
+use crate::storage::files;
+
+/// Replaces the file of the definition, and keeps the former text beside it. A text that is there already replaces nothing: a
+/// command may arrive twice.
+pub fn replace(file: &Path, text: &str) -> Result<(), String> {
+    let former = fs::read(file).unwrap_or_default();
+    if former == text.as_bytes() {
+        return Ok(());
+    }
+    write(&beside(file), &former)?;
+    write(file, text.as_bytes())
+}
+
+/// Describes the loss if the file has an edit that is not in force, and that `text` would replace.
+pub fn edit_lost(file: &Path, text: &str, in_force: &Definition) -> Option<String> {
+    let differs = fs::read(file).is_ok_and(|there| there != text.as_bytes());
+    let is_applied = || setup::read_definition(file).is_ok_and(|there| there == *in_force);
+    (differs && !is_applied()).then(|| {
+        format!(
+            "the config file had local edits that were never loaded; they were saved to {}",
+            beside(file).display()
+        )
+    })
+}
+
+/// Returns the text that [`take_back`] would restore; `None` if the present one is not `text`.
+pub fn former(file: &Path, text: &str) -> Result<Option<Vec<u8>>, String> {
+    let is_applied = fs::read(file).is_ok_and(|there| there == text.as_bytes());
+    let former = is_applied.then(|| fs::read(beside(file))).transpose();
+    former.map_err(|error| format!("cannot read the previous config: {error}"))
+}
+
+/// Restores the former text, if the present one is `text`.
+pub fn take_back(file: &Path, text: &str) -> Result<(), String> {
+    former(file, text)?.map_or(Ok(()), |former| write(file, &former))
+}
+
+/// Path of the former definition: `cluster.yaml.former`.
+fn beside(file: &Path) -> PathBuf {
+    let mut name = file.as_os_str().to_owned();
+    name.push(".former");
+    name.into()
+}
+
+fn write(file: &Path, bytes: &[u8]) -> Result<(), String> {
+    // A link stays a link: its target is replaced.
+    let file = fs::canonicalize(file).unwrap_or(file.to_owned());
+    let mode = fs::metadata(&file).map(|found| found.permissions());
+    let written = files::replace(&file, bytes)
+        .and_then(|()| mode.map_or(Ok(()), |mode| fs::set_permissions(&file, mode)));
+    written.map_err(|error| {
+        format!(
+            "cannot write {}: {error}; under systemd, the unit needs ReadWritePaths=/etc/onemac, which the packaged unit has",
+            file.display()
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_former_text_stays_beside_and_comes_back_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let file = dir.join("cluster.yaml");
+        fs::write(&file, "one").unwrap();
+        let texts =
+            || [&file, &dir.join("cluster.yaml.former")].map(|file| fs::read_to_string(file).unwrap());
+        replace(&file, "two").unwrap();
+        replace(&file, "two").unwrap();
+        assert_eq!(texts(), ["two", "one"]);
+        take_back(&file, "three").unwrap();
+        assert_eq!(texts(), ["two", "one"], "somebody has written another one since");
+        take_back(&file, "two").unwrap();
+        assert_eq!(texts(), ["one", "one"]);
+
+        let text = include_str!("../../../examples/first.yaml");
+        let in_force = onemac_definition::parse("first.yaml", text).unwrap();
+        assert!(edit_lost(&file, text, &in_force).is_some_and(|lost| lost.contains("cluster.yaml.former")));
+        assert_eq!(edit_lost(&file, "one", &in_force), None, "the edit itself is applied");
+        fs::write(&file, text).unwrap();
+        assert_eq!(edit_lost(&file, "two", &in_force), None);
+    }
+}

@@ -1,0 +1,79 @@
+//! The file next to the config that stores its generation, so that the order of configs survives a reboot.
+//!
+//! It is not a config key because an earlier release must still read the config after a rollback.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use nix::unistd::{AccessFlags, access};
+use onemac_decisions::definitions::{Applied, History, Kept, Named};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::storage::files;
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Contents {
+    history: History,
+    /// The hosts that have yet to receive an applied config.
+    #[serde(default)]
+    applied: Applied,
+}
+
+/// The file of one config.
+pub struct GenerationFile {
+    path: PathBuf,
+    /// What the file should contain.
+    wanted: Arc<Mutex<Contents>>,
+    /// Held while the file is written.
+    writing: Arc<Mutex<()>>,
+}
+
+impl GenerationFile {
+    /// Reads the file into `kept`. In a read-only directory the generation stays unknown, since a stored one could be outdated.
+    pub fn open(config: &Path, in_force: &Named, kept: &mut Kept) -> Self {
+        let path = path_of(config);
+        let stored: Contents = files::read(&path).unwrap_or_default();
+        let is_writable = path.parent().is_some_and(|dir| access(dir, AccessFlags::W_OK).is_ok());
+        kept.history = is_writable.then_some(stored.history);
+        if kept.applied == Applied::default() {
+            let text = fs::read_to_string(config).unwrap_or_default();
+            let is_in_force = onemac_definition::parse("", &text).is_ok_and(|it| it == *in_force.definition);
+            if is_in_force {
+                kept.applied = stored.applied.clone().with_text(text, in_force);
+            }
+        }
+        GenerationFile { path, wanted: Arc::new(Mutex::new(stored)), writing: Arc::default() }
+    }
+
+    /// Stores the generation if it has changed. A slow disk must not delay the lease, so another thread writes it.
+    pub fn store(&self, kept: &Kept) {
+        let Some(history) = kept.history else { return };
+        let contents = Contents { history, applied: kept.applied.without_text() };
+        if std::mem::replace(&mut *self.wanted.lock(), contents.clone()) == contents {
+            return;
+        }
+        let (path, wanted, writing) =
+            (self.path.clone(), Arc::clone(&self.wanted), Arc::clone(&self.writing));
+        tokio::task::spawn_blocking(move || {
+            let _writing = writing.lock();
+            let contents = wanted.lock().clone();
+            if let Err(error) =
+                files::write(&path, &contents).and_then(|()| fs::File::open(&path)?.sync_all())
+            {
+                tracing::warn!(
+                    "cannot write {}: {error}; after a reboot, a host with an older config may be preferred to this one",
+                    path.display()
+                );
+            }
+        });
+    }
+}
+
+/// Returns `cluster.yaml.generation.json` for `cluster.yaml`.
+fn path_of(config: &Path) -> PathBuf {
+    let mut name = config.as_os_str().to_owned();
+    name.push(".generation.json");
+    name.into()
+}

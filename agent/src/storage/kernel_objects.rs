@@ -1,0 +1,50 @@
+//! Records in the run directory of what an agent or a command has made in the kernel, so that another process can remove it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::storage::files::{self, Origin};
+use crate::util::error::Result;
+
+/// Creates a directory of the run directory for such records.
+pub fn make_directory(dir: &Path) -> Result<()> {
+    fs::create_dir_all(dir).map_err(cannot!("create directory {}", dir.display()))
+}
+
+/// Recorded value and its file.
+pub struct Remembered<T> {
+    file: PathBuf,
+    pub value: T,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Written<T> {
+    #[serde(flatten)]
+    origin: Origin,
+    value: T,
+}
+
+impl<T: Default + Serialize + DeserializeOwned> Remembered<T> {
+    /// Loads the value recorded since the last boot; the default if there is none.
+    pub fn load(dir: &Path, name: &str) -> Result<Self> {
+        let file = dir.join(name);
+        let Ok(text) = fs::read(&file) else { return Ok(Remembered { file, value: T::default() }) };
+        let written: Written<T> = serde_json::from_slice(&text).map_err(|e| {
+            failed!(
+                "{} is corrupt ({e}); undo the changes that it lists by hand, then delete it",
+                file.display()
+            )
+        })?;
+        let valid = written.origin.holds(&file)?;
+        Ok(Remembered { file, value: if valid { written.value } else { T::default() } })
+    }
+
+    pub fn save(&self) -> Result<()> {
+        self.file.parent().map_or(Ok(()), make_directory)?;
+        let written = Written { origin: Origin::here(), value: &self.value };
+        files::write(&self.file, &written).map_err(cannot!("write {}", self.file.display()))
+    }
+}

@@ -1,0 +1,39 @@
+//! Locked memory: a page that has to come back from a slow disk could cost the lease.
+
+use nix::libc;
+use nix::sys::mman::{MlockAllFlags, mlockall};
+use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit};
+
+use crate::observe::conditions::LocalFault;
+use crate::observe::conditions::codes::host::MEMORY_NOT_LOCKED;
+use crate::observe::warnings::Warnings;
+
+/// Locks all memory, present and future.
+///
+/// Present pages, above all the program itself, are read in at once. Later ones are locked when they are first used: threads'
+/// stacks would otherwise take two MiB each.
+pub fn lock(warnings: &Warnings) {
+    let on_fault = MlockAllFlags::MCL_FUTURE | MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
+    let lock = |flags| mlockall(flags).map_err(|error| format!("mlockall: {error}"));
+    let locked = may_lock().and_then(|()| lock(MlockAllFlags::MCL_CURRENT)).and_then(|()| lock(on_fault));
+    warnings.set_fault(&MEMORY_NOT_LOCKED, locked.err().map(|error| LocalFault::MemoryNotLocked { error }));
+}
+
+/// Fails where a process like this one may not lock all its memory.
+pub fn may_lock() -> Result<(), String> {
+    // Under a limit some later allocation would fail, which is worse than a slow page.
+    let limit = getrlimit(Resource::RLIMIT_MEMLOCK).map_err(|e| e.to_string())?.0;
+    if limit != RLIM_INFINITY && !is_above_limits() {
+        return Err(format!("the memlock limit is {} KiB", limit / 1024));
+    }
+    Ok(())
+}
+
+/// Whether this process has CAP_IPC_LOCK.
+fn is_above_limits() -> bool {
+    const CAP_IPC_LOCK: u64 = 1 << 14;
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    let capabilities = effective.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok());
+    capabilities.is_some_and(|all| all & CAP_IPC_LOCK != 0)
+}

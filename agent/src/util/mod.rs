@@ -1,0 +1,13 @@
+//! Small helpers that every other module may use: errors, standard output, clocks, randomness and process settings.
+
+#[macro_use]
+pub mod error;
+#[macro_use]
+pub mod stdout;
+
+pub mod clock;
+pub mod memory;
+pub mod names;
+pub mod priority;
+pub mod random;
+pub mod runtime;
