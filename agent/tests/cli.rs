@@ -78,7 +78,7 @@ fn check_accepts_a_good_definition_and_names_every_error_of_a_bad_one() {
 /// design.md shows every key in one example.
 #[test]
 fn the_contract_s_example_is_a_good_definition() {
-    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("definition/tests/contract.yaml");
+    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("config/tests/contract.yaml");
     let out = onemac(&["check", example.to_str().unwrap()]);
     let notes = String::from_utf8_lossy(&out.stderr);
     assert!(out.status.success() && notes.contains("services[3].backends.servers[1].port"), "{notes}");

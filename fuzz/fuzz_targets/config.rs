@@ -1,7 +1,7 @@
 //! Configuration files.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|text: &str| match onemac_definition::parse("fuzz.yaml", text) {
+libfuzzer_sys::fuzz_target!(|text: &str| match onemac_config::parse("fuzz.yaml", text) {
     Ok(config) => drop(config.not_yet()),
     Err(problems) => drop(problems.to_string()),
 });

@@ -1,6 +1,6 @@
 //! Entry point for fuzzing the DNS health check. Compiled into `onemac-checks` with `--cfg fuzzing` only.
 
-use onemac_definition::{Rcode, RecordType};
+use onemac_config::{Rcode, RecordType};
 
 use super::{Question, Wanted};
 

@@ -8,7 +8,7 @@ use hickory_proto::op::{Edns, Message, MessageType, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{Ipv4RecvErr, Ipv6RecvErr};
-use onemac_definition::{Keyword, Rcode};
+use onemac_config::{Keyword, Rcode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UdpSocket;
 use tokio::time::sleep_until;
@@ -41,7 +41,7 @@ pub(crate) struct Wanted<'a> {
 }
 
 impl Question {
-    pub(crate) fn new(name: &str, record: onemac_definition::RecordType) -> Result<Self, String> {
+    pub(crate) fn new(name: &str, record: onemac_config::RecordType) -> Result<Self, String> {
         let fail = |why: &dyn std::fmt::Display| format!("cannot build a query for {name} {record}: {why}");
         let mut name = Name::from_ascii(name).map_err(|error| fail(&error))?;
         name.set_fqdn(true);
@@ -251,7 +251,7 @@ mod tests {
     use hickory_proto::op::OpCode;
     use hickory_proto::rr::rdata::TXT;
     use hickory_proto::rr::{RData, Record};
-    use onemac_definition::RecordType as Asked;
+    use onemac_config::RecordType as Asked;
     use onemac_testkit::damage::{self, Samples};
 
     use super::*;

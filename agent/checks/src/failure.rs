@@ -5,7 +5,7 @@ use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 
-use onemac_definition::Protocol;
+use onemac_config::Protocol;
 
 /// Longest quoted text of a server or command, in bytes: it goes into one line of the log.
 pub(crate) const SHOWN: usize = 200;

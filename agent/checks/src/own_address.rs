@@ -7,7 +7,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use nix::ifaddrs::getifaddrs;
-use onemac_definition::is_agents_device;
+use onemac_config::is_agents_device;
 
 /// Priority (`SO_PRIORITY`) of sockets whose packets for a VIP stay on this host, whichever host serves.
 pub const HERE: u32 = u32::from_be_bytes(*b"here");

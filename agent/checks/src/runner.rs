@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use nix::libc;
+use onemac_config::{Check, Definition, Protocol, Service};
 use onemac_core::time::Time;
-use onemac_definition::{Check, Definition, Protocol, Service};
 use tokio::runtime;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::error::TrySendError;
@@ -247,7 +247,7 @@ mod tests {
             - { name: vpn, ports: [1194], check: { type: exec, command: [/bin/true] } }\n\
             - { name: none, ports: [99] }\n\
             - { name: default, check: { type: tcp, port: 22 } }\n";
-        let definition = onemac_definition::parse("a.yaml", text).unwrap();
+        let definition = onemac_config::parse("a.yaml", text).unwrap();
         let job = |index: usize| Job::new(&definition, &definition.services[index], Path::new("/etc/onemac"));
         let (dns, web) = (job(0).unwrap(), job(1).unwrap());
         assert_eq!((dns.service.as_str(), dns.target.port, dns.target.addresses.len()), ("dns", 5353, 2));

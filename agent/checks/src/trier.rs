@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use onemac_definition::{CheckKind, Protocol};
+use onemac_config::{CheckKind, Protocol};
 
 use crate::bounded::{Bounded, Ends};
 use crate::clock::Clock;

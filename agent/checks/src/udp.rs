@@ -1,6 +1,6 @@
 //! One datagram, and the answer to it or none.
 
-use onemac_definition::Bytes;
+use onemac_config::Bytes;
 use tokio::net::UdpSocket;
 
 use crate::bounded::Ends;

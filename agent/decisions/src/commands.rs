@@ -4,10 +4,10 @@ pub(crate) mod pending;
 
 use std::fmt;
 
+use onemac_config::{Protocol, Service, Track};
 use onemac_core::node::{HostStatus, Input, Node};
 use onemac_core::service::Ineligible;
 use onemac_core::time::Time;
-use onemac_definition::{Protocol, Service, Track};
 use serde::{Deserialize, Serialize};
 
 use crate::definitions::Definitions;

@@ -10,11 +10,11 @@ mod naming;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use onemac_config::{Definition, Host, Partition};
 use onemac_core::generation::Generation;
 use onemac_core::node::{Input, Node, Staged, Start};
 use onemac_core::time::Time;
 use onemac_core::view::DefinitionId;
-use onemac_definition::{Definition, Host, Partition};
 
 pub use self::admission::needs_restart;
 pub use self::applied::Applied;
@@ -166,7 +166,7 @@ impl Definitions {
         meant: bool,
         is_own: bool,
     ) -> Result<(), String> {
-        let new = onemac_definition::parse(&self.file, text).map_err(|problems| problems.to_string())?;
+        let new = onemac_config::parse(&self.file, text).map_err(|problems| problems.to_string())?;
         if !is_own {
             self.admit_from_peer(&new)?;
         }

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use onemac_config::{
+    Affinity, AllFailed, Backends, Definition, Engine, Host, Method, Protocol, ServerAddress, Track,
+};
 use onemac_core::node::{Follow, Partition, Sources};
 use onemac_core::ownership::Table;
 use onemac_core::service::{Mode, Service};
 use onemac_core::time::Timing;
 use onemac_core::view::{Cluster, DefinitionId, Member};
-use onemac_definition::{
-    Affinity, AllFailed, Backends, Definition, Engine, Host, Method, Protocol, ServerAddress, Track,
-};
 
 /// Name of the service of a definition without `services`.
 pub const DEFAULT_SERVICE: &str = "default";
@@ -76,9 +76,9 @@ pub fn core_service(definition: &Definition, name: &str) -> Service {
         return Service { mode: Mode::Follows(leader.clone()), ill_serve, ..shared };
     }
     let mode = match written.mode {
-        onemac_definition::Mode::Shared => Mode::Shared,
-        onemac_definition::Mode::Single => Mode::Single { preempt: written.preempt },
-        onemac_definition::Mode::Off => Mode::Off,
+        onemac_config::Mode::Shared => Mode::Shared,
+        onemac_config::Mode::Single => Mode::Single { preempt: written.preempt },
+        onemac_config::Mode::Off => Mode::Off,
     };
     let listed: Vec<(String, Option<u8>)> =
         written.hosts.iter().map(|host| (host.name.clone(), host.weight)).collect();
@@ -114,8 +114,8 @@ pub fn table(definition: &Definition, service: &str, alive: &[String]) -> Table 
 /// Returns the behaviour of a part of the cluster that is cut off.
 pub fn partition(definition: &Definition) -> Partition {
     match definition.partition {
-        onemac_definition::Partition::Serve => Partition::Serve,
-        onemac_definition::Partition::Majority => Partition::Majority,
+        onemac_config::Partition::Serve => Partition::Serve,
+        onemac_config::Partition::Majority => Partition::Majority,
     }
 }
 
@@ -127,7 +127,7 @@ pub fn timing(definition: &Definition) -> Timing {
 /// Returns the services whose connections are followed: not those with `track: never`, and those of UDP alone only with `track:
 /// sessions`. An unlisted `default` is followed where another service is: conntrack works for the whole host then.
 pub fn follow(definition: &Definition) -> Follow {
-    let tcp = |s: &onemac_definition::Service| {
+    let tcp = |s: &onemac_config::Service| {
         let tcp = s.protocols.is_empty() || s.protocols.contains(&Protocol::Tcp);
         // Real servers that answer clients directly keep the connections themselves, and IPVS has a table of its own; every
         // director sends a client to the same server. But each director is `local` to its own clients alone.
@@ -135,7 +135,7 @@ pub fn follow(definition: &Definition) -> Follow {
         tcp && !passes && !s.cut_connections && (s.track != Track::Never || is_translated(s))
     };
     // Real servers keep the sessions of a service that is forwarded.
-    let keeps_sessions = |s: &&onemac_definition::Service| s.track == Track::Sessions && s.backends.is_none();
+    let keeps_sessions = |s: &&onemac_config::Service| s.track == Track::Sessions && s.backends.is_none();
     let sessions: BTreeSet<String> =
         definition.services.iter().filter(keeps_sessions).map(|s| s.name.clone()).collect();
     let mut services: BTreeSet<String> = match definition.services.as_slice() {
@@ -158,7 +158,7 @@ pub fn follow(definition: &Definition) -> Follow {
 
 /// Whether nftables forwards some clients unchanged and leaves others to the director itself. Where directors are each other's
 /// servers, connections of each other's clients stay in place anyway.
-fn is_served_here_too(definition: &Definition, service: &onemac_definition::Service) -> bool {
+fn is_served_here_too(definition: &Definition, service: &onemac_config::Service) -> bool {
     let is_host = |address: &ServerAddress| {
         definition.hosts.iter().any(|host| *address == ServerAddress::Ip(host.gossip.ip()))
     };
@@ -172,7 +172,7 @@ fn is_served_here_too(definition: &Definition, service: &onemac_definition::Serv
 }
 
 /// Whether nftables translates the service's addresses, which it does by conntrack.
-pub fn is_translated(service: &onemac_definition::Service) -> bool {
+pub fn is_translated(service: &onemac_config::Service) -> bool {
     let by_nft =
         |backends: &Backends| backends.method == Method::Nat && backends.forwarded_by() == Engine::Nft;
     service.backends.as_ref().is_some_and(by_nft)
@@ -204,7 +204,7 @@ pub fn sources(before: &Definition, after: &Definition) -> Sources {
 
 /// Returns the service that has this port of a shared address. What is forwarded to other addresses belongs to `default`.
 pub fn service_at(definition: &Definition, vip: IpAddr, protocol: Protocol, port: u16) -> &str {
-    let has = |s: &&onemac_definition::Service| {
+    let has = |s: &&onemac_config::Service| {
         let is_for = definition.vips.contains(&vip) && (s.vips.is_empty() || s.vips.contains(&vip));
         is_for && s.protocols.contains(&protocol) && s.ports.iter().any(|range| range.has(port))
     };
@@ -222,7 +222,7 @@ mod tests {
                 "cluster: a\nsecret_file: s\nvips: [192.0.2.53, 192.0.2.54]\n\
                  hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\nservices: [{services}]\n"
             );
-            onemac_definition::parse("a.yaml", &text).unwrap()
+            onemac_config::parse("a.yaml", &text).unwrap()
         };
         let all = parse("{ name: dns, ports: [53] }");
         let one = parse("{ name: dns, ports: [53], vips: [192.0.2.53] }");

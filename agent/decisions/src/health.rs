@@ -7,10 +7,10 @@ mod returning;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use onemac_config::{Check, CheckKind, Definition, Service};
 use onemac_core::health::{Change, Health, Rules};
 use onemac_core::node::{Input, Node};
 use onemac_core::time::Time;
-use onemac_definition::{Check, CheckKind, Definition, Service};
 
 use self::returning::Returning;
 
@@ -296,7 +296,7 @@ mod tests {
         let text = "{ cluster: c, secret_file: s, vips: [192.0.2.53],
             hosts: [{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }],
             services: [{ name: web, ports: [80], check: { type: tcp, fall: 2 } }] }";
-        let (definition, now) = (onemac_definition::parse("", text).unwrap(), Time::default());
+        let (definition, now) = (onemac_config::parse("", text).unwrap(), Time::default());
         let fail = |healths: &mut Healths, why: &str| -> Vec<Input> {
             (0..4).filter_map(|_| healths.checked(now, "web".into(), Err(why.into()))).collect()
         };

@@ -14,7 +14,7 @@ use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use onemac_definition::{
+use onemac_config::{
     AllFailed, Backends, Check, Engine, MAX_SERVICES, MAX_VIPS, Method, Service, address_fault,
 };
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use onemac_definition::{ConnectionSync, Engine, IpvsTimeouts, Service};
+use onemac_config::{ConnectionSync, Engine, IpvsTimeouts, Service};
 
 use crate::notes::Note;
 

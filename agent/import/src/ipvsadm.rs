@@ -10,7 +10,7 @@ use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_definition::{Method, Protocol};
+use onemac_config::{Method, Protocol};
 
 use crate::assemble::{Source, assemble};
 use crate::general::General;

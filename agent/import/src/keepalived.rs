@@ -21,7 +21,7 @@ mod vrrp;
 use std::collections::HashMap;
 use std::fmt::Display;
 
-use onemac_definition::ClientCertificate;
+use onemac_config::ClientCertificate;
 
 use crate::Imported;
 use crate::assemble::{Source, assemble};

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use onemac_definition::{Check, Flag, Keyword, Method, Netmask, Protocol, Scheduler, Tunnel};
+use onemac_config::{Check, Flag, Keyword, Method, Netmask, Protocol, Scheduler, Tunnel};
 
 /// Target of the clients' packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -1,6 +1,6 @@
 //! Names of ports: ipvsadm saves these unless it has `-n`, and services are named after them.
 
-use onemac_definition::Protocol;
+use onemac_config::Protocol;
 
 /// Well-known ports that LVS often serves, with their names in /etc/services. A service gets the first name of its port.
 const KNOWN: [(&str, u16); 46] = [

@@ -1,4 +1,4 @@
-use onemac_definition::{
+use onemac_config::{
     AllFailed, Backends, Bytes, Check, CheckKind, Definition, Mode, Protocol, Quorum, ServerAddress, Service,
 };
 
@@ -15,8 +15,7 @@ fn faults(read: fn(&str) -> Result<Imported, crate::Faults>, text: &str) -> Stri
 fn read(read: fn(&str) -> Result<Imported, crate::Faults>, text: &str) -> (Definition, String) {
     let Imported { yaml, lost, .. } =
         read(text).unwrap_or_else(|faults| panic!("{}\n{text}", faults.at("f")));
-    let definition =
-        onemac_definition::parse("a", &yaml).unwrap_or_else(|problems| panic!("{problems}\n{yaml}"));
+    let definition = onemac_config::parse("a", &yaml).unwrap_or_else(|problems| panic!("{problems}\n{yaml}"));
     assert_eq!(definition.not_yet(), []);
     (definition, lost.iter().map(|note| note.at("f")).collect::<Vec<_>>().join("\n"))
 }
@@ -141,7 +140,7 @@ fn one_check_asks_each_server_and_a_quorum_counts_weights() {
             "virtual_server 192.0.2.1 80 {{\n  protocol TCP\n  quorum 2\n{more}\n{sorry}\n{servers}}}\n"
         );
         let imported = keepalived(&text).unwrap();
-        let definition = onemac_definition::parse("a", &imported.yaml).unwrap();
+        let definition = onemac_config::parse("a", &imported.yaml).unwrap();
         assert_eq!(backends(&definition.services[0]).quorum, quorum, "{weights:?}");
         assert_eq!(imported.lost, []);
         assert!(

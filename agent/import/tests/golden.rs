@@ -19,7 +19,7 @@ fn every_file_becomes_the_definition_beside_it() {
         let name = source.file_name().unwrap().to_string_lossy().into_owned();
         let imported = if name.ends_with(".ipvsadm") { ipvsadm(&text) } else { keepalived(&text) };
         let imported = imported.unwrap_or_else(|faults| panic!("{}", faults.at(&name)));
-        let definition = onemac_definition::parse(&name, &imported.yaml);
+        let definition = onemac_config::parse(&name, &imported.yaml);
         assert!(definition.is_ok(), "{name}: {}\n{}", definition.unwrap_err(), imported.yaml);
         let mut notes = String::new();
         let mut tell = |title: &str, list: &[Note]| {

@@ -5,8 +5,8 @@ mod short;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use onemac_config::{Definition, Host};
 use onemac_decisions::for_core::table;
-use onemac_definition::{Definition, Host};
 use onemac_rules::model::{Chain, Ruleset};
 use onemac_rules::sysctl::{self, Sysctl};
 use onemac_rules::{Forwarding, Wanted, joined_group, ruleset, shared_device_mac};

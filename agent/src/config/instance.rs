@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::sync::OnceLock;
 
-use onemac_definition::{Definition, Engine, GATEWAY_DEVICE, SHARED_DEVICE, is_agents_device};
+use onemac_config::{Definition, Engine, GATEWAY_DEVICE, SHARED_DEVICE, is_agents_device};
 use onemac_rules::TABLE;
 use onemac_rules::netlink::{Error, Netfilter};
 

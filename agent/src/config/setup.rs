@@ -6,9 +6,9 @@ use std::io::{self, Read};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use onemac_config::{Definition, Host, Keyword as _, Method, Protocol, Track};
 pub use onemac_decisions::for_core::{DEFAULT_SERVICE, follow, service_at, services, timing};
 use onemac_decisions::for_core::{host_named, is_translated, no_host};
-use onemac_definition::{Definition, Host, Keyword as _, Method, Protocol, Track};
 use onemac_rules::{Affinity, Gateway, MacAddr, Probes, Wanted, gateway_mac};
 
 use crate::config::instance::{self, names};
@@ -34,8 +34,8 @@ pub fn read_definition(file: &Path) -> Result<Definition> {
     let bytes = read_at_most(file, DEFINITION_MAX)
         .map_err(|e| usage!("cannot read the config file {}: {e}", file.display()))?;
     let name = file.display().to_string();
-    let text = onemac_definition::decode(&name, bytes).map_err(|e| Failure::File(e.to_string()))?;
-    let definition = onemac_definition::parse(&name, &text).map_err(|e| Failure::File(e.to_string()))?;
+    let text = onemac_config::decode(&name, bytes).map_err(|e| Failure::File(e.to_string()))?;
+    let definition = onemac_config::parse(&name, &text).map_err(|e| Failure::File(e.to_string()))?;
     instance::refuse_ipvs(&definition).map(|()| definition)
 }
 
@@ -119,9 +119,9 @@ pub fn kernel_services(definition: &Definition) -> Vec<onemac_rules::Service> {
 /// Returns the properties of a client that decide its slice of a service.
 pub fn affinity(definition: &Definition, service: &str) -> Affinity {
     match onemac_decisions::for_core::affinity(definition, service) {
-        onemac_definition::Affinity::Client => Affinity::Client,
-        onemac_definition::Affinity::Network => Affinity::Network,
-        onemac_definition::Affinity::ClientPort => Affinity::ClientPort,
+        onemac_config::Affinity::Client => Affinity::Client,
+        onemac_config::Affinity::Network => Affinity::Network,
+        onemac_config::Affinity::ClientPort => Affinity::ClientPort,
     }
 }
 
@@ -202,14 +202,14 @@ pub fn gateway(definition: &Definition) -> Option<Gateway> {
 pub fn probe_port(definition: &Definition) -> u16 {
     let gossip = definition.hosts.iter().map(|host| host.gossip.port()).min().unwrap_or(7946);
     let is_free = |port: &u16| {
-        let has = |s: &onemac_definition::Service| s.ports.iter().any(|r| (r.first..=r.last).contains(port));
+        let has = |s: &onemac_config::Service| s.ports.iter().any(|r| (r.first..=r.last).contains(port));
         !definition.services.iter().any(has)
     };
     (gossip..=u16::MAX).chain(1024..gossip).find(is_free).unwrap_or(gossip)
 }
 
 /// Returns every port of a service with each of its protocols.
-fn ports(service: &onemac_definition::Service) -> Vec<(onemac_rules::Protocol, u16)> {
+fn ports(service: &onemac_config::Service) -> Vec<(onemac_rules::Protocol, u16)> {
     let ports = || service.ports.iter().flat_map(|range| range.first..=range.last);
     let protocol = |p: &Protocol| match p {
         Protocol::Tcp => onemac_rules::Protocol::Tcp,
@@ -239,7 +239,7 @@ mod tests {
             let hosts: Vec<String> = names.split(' ').enumerate().map(host).collect();
             let text =
                 format!("cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{}]\n", hosts.join(", "));
-            let definition = onemac_definition::parse("a.yaml", &text).unwrap();
+            let definition = onemac_config::parse("a.yaml", &text).unwrap();
             host_named(&definition, wanted).map(|host| host.name.clone())
         };
         for (names, wanted, found) in [
@@ -275,8 +275,8 @@ mod tests {
     /// bytes, keyed by `derive_key("onemac 2026-11 client hash seed", secret)`.
     #[test]
     fn the_digest_of_a_definition_is_what_it_always_was() {
-        let text = include_str!("../../definition/tests/printed.yaml");
-        let definition = onemac_definition::parse("printed.yaml", text).unwrap();
+        let text = include_str!("../../config/tests/printed.yaml");
+        let definition = onemac_config::parse("printed.yaml", text).unwrap();
         let secrets = Secrets::parse(&"0123456789abcdef".repeat(4)).unwrap();
         let digest = Named::new(definition, secrets.hash_key()).whole.0;
         assert_eq!(format!("{:032x}", u128::from_be_bytes(digest)), "332115805c0cf7e5052056a2a1af96db");
@@ -346,7 +346,7 @@ mod tests {
                     hosts: [{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }]\n\
                     services: [{ name: web, ports: [80] }, { name: mail, ports: [25], backends: \
                     { method: direct, engine: ipvs, servers: [{ address: 192.0.2.21 }] } }]\n";
-        let parse = |text: &str| onemac_definition::parse("a.yaml", text).unwrap_or_else(|e| panic!("{e}"));
+        let parse = |text: &str| onemac_config::parse("a.yaml", text).unwrap_or_else(|e| panic!("{e}"));
         let before = parse(text);
         let page = include_str!("../../../docs/reference/configuration.md");
         let mut section = "";

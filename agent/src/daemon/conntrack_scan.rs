@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use onemac_config::Definition;
 use onemac_core::node::{ConntrackScan, Node};
 use onemac_core::report::{Claims, Left};
 use onemac_core::time::Time;
 use onemac_core::view::DefinitionId;
-use onemac_definition::Definition;
 use onemac_rules::Protocol;
 use onemac_rules::netlink::{Connection, Netfilter as Rules};
 use tokio::sync::mpsc;
@@ -182,8 +182,8 @@ fn clients(connections: &[Connection], place: impl Fn(&Connection) -> (String, u
 
 fn service_of<'a>(definition: &'a Definition, connection: &Connection) -> &'a str {
     let protocol = match connection.protocol {
-        Protocol::Tcp => onemac_definition::Protocol::Tcp,
-        Protocol::Udp => onemac_definition::Protocol::Udp,
+        Protocol::Tcp => onemac_config::Protocol::Tcp,
+        Protocol::Udp => onemac_config::Protocol::Udp,
     };
     setup::service_at(definition, connection.vip, protocol, connection.port)
 }

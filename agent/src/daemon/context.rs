@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use onemac_definition::{Definition, Host};
+use onemac_config::{Definition, Host};
 
 use crate::config::secret::Secrets;
 use crate::config::setup;

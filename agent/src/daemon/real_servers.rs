@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use onemac_config::{Method, ServerAddress};
 use onemac_core::time::Time;
 use onemac_decisions::for_core::check_service;
-use onemac_definition::{Method, ServerAddress};
 use onemac_rules::Forward;
 use tokio::sync::mpsc::{Receiver, UnboundedSender};
 
@@ -79,7 +79,7 @@ impl RealServers {
         continued: bool,
     ) -> Result<()> {
         let definition = &context.definition;
-        let is_forwarded = |service: &onemac_definition::Service| service.backends.is_some();
+        let is_forwarded = |service: &onemac_config::Service| service.backends.is_some();
         self.told.retain(|name, _| definition.service(name).is_some_and(is_forwarded));
         if self.changes.end_contradicted(&context.host.name, &definition.services) {
             tracing::info!("the new configuration overrides conflicting runtime changes to real servers");

@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::Path;
 
+use onemac_config::Definition;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::definitions::{Kept, needs_restart};
 use onemac_decisions::operator::Decided;
-use onemac_definition::Definition;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -78,7 +78,7 @@ pub fn decided(run_dir: &Path) -> Decided {
 
 /// Returns the definition of the agent that runs, or was killed.
 pub fn in_force(run_dir: &Path) -> Option<Definition> {
-    onemac_definition::parse(IN_FORCE, &Remembered::<String>::load(run_dir, IN_FORCE).ok()?.value).ok()
+    onemac_config::parse(IN_FORCE, &Remembered::<String>::load(run_dir, IN_FORCE).ok()?.value).ok()
 }
 
 /// Returns the definition of an agent that was killed, if the file has changed since. The next agent continues with it, so that

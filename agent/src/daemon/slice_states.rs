@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use onemac_config::Definition;
 use onemac_core::slice_states::{ServiceSlices, SliceState as CoreState, SliceStates};
-use onemac_definition::Definition;
 use onemac_rules::{MacAddr, Service, SliceState};
 
 use crate::config::setup;

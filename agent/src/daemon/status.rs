@@ -5,6 +5,7 @@ mod problems;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use onemac_config::{Keyword, Mode};
 use onemac_core::node::{HostStatus, ServiceStatus, Status as CoreStatus};
 use onemac_core::report::{Claims, HostState, Left};
 use onemac_core::service::Ineligible;
@@ -13,7 +14,6 @@ use onemac_core::time::Time;
 use onemac_core::view::DefinitionId;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::for_core::check_service;
-use onemac_definition::{Keyword, Mode};
 
 use self::problems::excluded;
 use super::checks::Checks;

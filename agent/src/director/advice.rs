@@ -1,8 +1,8 @@
 //! Notes on less obvious effects of the definition of a service with real servers.
 
+use onemac_config::{Definition, Service};
 use onemac_core::sight::IpVersion;
 use onemac_decisions::health::is_about_host;
-use onemac_definition::{Definition, Service};
 
 use super::pool;
 

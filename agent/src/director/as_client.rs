@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use onemac_config::{Backends, Check, Definition, Method, Protocol, ServerAddress, Service};
 use onemac_core::health::Rules;
-use onemac_definition::{Backends, Check, Definition, Method, Protocol, ServerAddress, Service};
 use onemac_rules::MacAddr;
 
 use super::forwards::Hosts;

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
+use onemac_config::Service;
 use onemac_core::time::Time;
-use onemac_definition::Service;
 use onemac_rules::{FORWARD_SLOTS, Forward, KeptClient, KeptConnection};
 use serde::{Deserialize, Serialize};
 

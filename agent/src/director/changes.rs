@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use onemac_definition::{ServerAddress, Service};
+use onemac_config::{ServerAddress, Service};
 use serde::{Deserialize, Serialize};
 
 use super::pool::{self, Key, Server};

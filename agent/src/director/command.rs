@@ -1,7 +1,7 @@
 //! Operators' commands for real servers: what they change, and which are refused.
 
+use onemac_config::{Backends, Method, Quorum, ServerAddress, Service};
 use onemac_core::sight::IpVersion;
-use onemac_definition::{Backends, Method, Quorum, ServerAddress, Service};
 
 use super::changes::{Change, Changes, parse};
 use super::pool::{self, Server};
@@ -180,10 +180,8 @@ mod tests {
         let mut web = service(5);
         let mut changes = Changes::default();
         let backends = web.backends.as_mut().unwrap();
-        (backends.quorum, backends.sorry) = (
-            Quorum::Servers(2),
-            Some(onemac_definition::Sorry { address: ServerAddress::Local, port: None }),
-        );
+        (backends.quorum, backends.sorry) =
+            (Quorum::Servers(2), Some(onemac_config::Sorry { address: ServerAddress::Local, port: None }));
         for command in [BackendCommand::Drain, BackendCommand::Weight(0), BackendCommand::Remove] {
             let why = changes.typed("a", &web, "10.0.0.2", command).unwrap_err().to_string();
             assert!(why.contains("quorum: 2") && why.contains("1 would remain"), "{why}");

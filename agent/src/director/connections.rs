@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use onemac_definition::{Method, ServerAddress, Service};
+use onemac_config::{Method, ServerAddress, Service};
 use onemac_rules::netlink::{Connection, Error, Lost};
 use onemac_rules::{Forward, KeptConnection, Protocol};
 

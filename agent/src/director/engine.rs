@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use onemac_definition::{Backends, Definition, Engine};
+use onemac_config::{Backends, Definition, Engine};
 
 /// Engine and method of each service with real servers, such as "ipvs (direct, for `scheduler: wlc`)".
 pub fn told(definition: &Definition) -> BTreeMap<String, String> {

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 
-use onemac_definition::{Definition, Service};
+use onemac_config::{Definition, Service};
 
 /// A definition whose one service `web` has these keys.
 pub fn definition(keys: &str) -> Definition {
@@ -12,7 +12,7 @@ pub fn definition(keys: &str) -> Definition {
         "cluster: a\nsecret_file: s\nvips: [192.0.2.25, \"2001:db8::25\"]\nhosts: [{a}, {b}]\n\
          services: [{{ name: web, {keys} }}]\n"
     );
-    onemac_definition::parse("a", &text).unwrap()
+    onemac_config::parse("a", &text).unwrap()
 }
 
 /// A definition whose service `web` at port 80 has these keys in `backends`.

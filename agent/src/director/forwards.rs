@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use onemac_core::sight::IpVersion;
-use onemac_definition::{
+use onemac_config::{
     Backends, Definition, Engine, Flag, Host, Method, Netmask, Scheduler, ServerAddress, Service,
 };
+use onemac_core::sight::IpVersion;
 use onemac_rules::{
     Affinity, FORWARD_SLOTS, Forward, Forwarding, MacAddr, Persistence, RealServer, ServerPlace,
 };

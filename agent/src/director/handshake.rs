@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use nix::libc;
-use onemac_definition::Tunnel;
+use onemac_config::Tunnel;
 use onemac_rules::{MacAddr, directing_mac};
 use pnet::packet::tcp::TcpFlags;
 use socket2::{Domain, Protocol, Socket, Type};

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use onemac_definition::{ConnectionSync, Definition, IpvsTimeouts};
+use onemac_config::{ConnectionSync, Definition, IpvsTimeouts};
 use onemac_ipvs::table::{self, Destination, Method, Usage};
 use onemac_ipvs::{Change, Foreign, Ipvs, difference};
 use onemac_rules::sysctl::{Sysctl, forwarding};

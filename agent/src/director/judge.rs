@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use onemac_checks::{Job, Outcome, Target};
+use onemac_config::{AllFailed, Check, Engine, Method, Protocol, ServerAddress, Service};
 use onemac_core::health::{Change, Health, Rules, State};
 use onemac_core::time::Time;
-use onemac_definition::{AllFailed, Check, Engine, Method, Protocol, ServerAddress, Service};
 use onemac_rules::Forward;
 
 use super::as_client;

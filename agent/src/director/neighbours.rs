@@ -11,8 +11,8 @@ use netlink_packet_route::neighbour::{
 };
 use netlink_packet_route::route::RouteAttribute;
 use nix::net::if_::if_nametoindex;
+use onemac_config::{Definition, Method};
 use onemac_core::time::Time;
-use onemac_definition::{Definition, Method};
 use onemac_rules::MacAddr;
 use rtnetlink::Handle;
 

@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use onemac_config::{Backends, Check, Method, Quorum, ServerAddress, Service};
 use onemac_core::sight::{IpVersion, PerVersion};
-use onemac_definition::{Backends, Check, Method, Quorum, ServerAddress, Service};
 
 /// Warmth of a server that has reached its whole weight, see [`Server::warmth`].
 pub const WARM: u16 = 1000;
@@ -107,7 +107,7 @@ pub struct Target {
 
 /// The servers of the definition, all of them healthy.
 pub fn defined(backends: &Backends) -> Vec<Server> {
-    let server = |s: &onemac_definition::Server| Server {
+    let server = |s: &onemac_config::Server| Server {
         weight: s.weight,
         u_threshold: s.u_threshold,
         l_threshold: s.l_threshold,

@@ -5,7 +5,7 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use onemac_definition::Definition;
+use onemac_config::Definition;
 use onemac_rules::Forward;
 use serde::{Deserialize, Serialize};
 
@@ -65,7 +65,7 @@ impl Saved {
     }
 
     /// The servers of a service as the last agent knew them.
-    fn servers(&self, service: &onemac_definition::Service) -> Vec<pool::Server> {
+    fn servers(&self, service: &onemac_config::Service) -> Vec<pool::Server> {
         let mut servers = self.changes.servers_and_former(service, &self.former);
         for server in &mut servers {
             server.healthy = !self.ill.contains(&server.key(service));
@@ -83,7 +83,7 @@ impl Saved {
     pub fn forwards(&self, definition: &Definition, hosts: &Hosts, found: Neighbours) -> Vec<Forward> {
         let mut neighbours = self.neighbours();
         neighbours.extend(found);
-        let of = |service: &onemac_definition::Service| {
+        let of = |service: &onemac_config::Service| {
             let backends = service.backends.as_ref()?;
             forwards::forward(service, &pool::targets(backends, &self.servers(service)), hosts, &neighbours)
         };

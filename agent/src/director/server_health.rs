@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use onemac_config::{Backends, Method, ServerAddress};
 use onemac_core::health::Health;
 use onemac_core::time::Time;
-use onemac_definition::{Backends, Method, ServerAddress};
 
 use super::as_client;
 use super::forwards::Hosts;

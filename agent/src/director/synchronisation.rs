@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 
 use nix::net::if_::if_nametoindex;
-use onemac_definition::ConnectionSync;
+use onemac_config::ConnectionSync;
 use onemac_ipvs::Ipvs;
 use onemac_ipvs::table::{SyncDaemon, SyncRole};
 use serde::{Deserialize, Serialize};

@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use onemac_definition::IpvsTimeouts;
+use onemac_config::IpvsTimeouts;
 use onemac_ipvs::Ipvs;
 use onemac_ipvs::table::Timeouts;
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use onemac_definition::Definition;
+use onemac_config::Definition;
 
 use super::astray::Astray;
 use super::changes::Changes;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use onemac_definition::{
+use onemac_config::{
     Backends, Definition, Engine, Flag, Keyword, Method, Netmask, PortRange, Protocol, Service, Tunnel,
 };
 use onemac_ipvs::difference;

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use onemac_checks::{Outcome, Runner};
+use onemac_config::{Definition, Service};
 use onemac_core::time::Time;
-use onemac_definition::{Definition, Service};
 use onemac_rules::{Forward, MacAddr};
 use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel};
 

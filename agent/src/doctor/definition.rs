@@ -3,8 +3,8 @@
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
 
+use onemac_config::{Backends, Engine};
 use onemac_core::sight::{IpVersion, PerVersion};
-use onemac_definition::{Backends, Engine};
 use onemac_ipvs::Ipvs;
 
 use super::site::Site;
@@ -221,7 +221,7 @@ impl Site<'_> {
         agent: &Status,
     ) {
         // The file may hold another definition by now.
-        let mac = agent.mac.parse::<onemac_definition::MacAddr>();
+        let mac = agent.mac.parse::<onemac_config::MacAddr>();
         let (Some(wanted), Ok(mac)) = (self.wanted(service), mac) else { return };
         let (vips, cluster_mac) = (agent.vips.clone(), mac.octets().into());
         let wanted = onemac_rules::Wanted { vips, cluster_mac, ..wanted };

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use onemac_definition::{Backends, Definition, Engine, Method, Mode};
+use onemac_config::{Backends, Definition, Engine, Method, Mode};
 use onemac_rules::firewall::{Fate, Firewall, Packet};
 use onemac_rules::netlink::Netfilter;
 use onemac_rules::{Protocol, Service};
@@ -117,7 +117,7 @@ fn gossip(site: &Site<'_>, device: (u32, String)) -> Vec<Question> {
     let to = site.host.gossip;
     let others = site.definition.hosts.iter().filter(|host| host.name != site.host.name);
     let of_same_family = others.filter(|host| host.gossip.is_ipv4() == to.is_ipv4());
-    let question = |host: &onemac_definition::Host| Question {
+    let question = |host: &onemac_config::Host| Question {
         what: format!("gossip from {} ({} to {to})", host.name, host.gossip.ip()),
         service: None,
         packet: Packet {
@@ -134,7 +134,7 @@ fn gossip(site: &Site<'_>, device: (u32, String)) -> Vec<Question> {
 }
 
 /// Whether clients of a service pass the input rules of this host.
-fn comes_in(service: &onemac_definition::Service, host: &str) -> bool {
+fn comes_in(service: &onemac_config::Service, host: &str) -> bool {
     let forwarded = service.backends.as_ref().is_some_and(|backends| backends.forwarded_by() == Engine::Nft);
     let is_listed = service.hosts.is_empty() || service.hosts.iter().any(|listed| listed.name == host);
     service.mode != Mode::Off && is_listed && !forwarded
@@ -209,8 +209,8 @@ fn check_published(report: &mut Report, site: &Site<'_>, device: &(u32, String),
             first_of_each_family(&definition.vips).flat_map(|vip| ports.iter().map(move |p| (vip, *p)))
         {
             let of_definition = match protocol {
-                Protocol::Tcp => onemac_definition::Protocol::Tcp,
-                Protocol::Udp => onemac_definition::Protocol::Udp,
+                Protocol::Tcp => onemac_config::Protocol::Tcp,
+                Protocol::Udp => onemac_config::Protocol::Udp,
             };
             let name = setup::service_at(definition, vip, of_definition, port);
             let service = definition.service(name);
@@ -265,7 +265,7 @@ mod tests {
                 "cluster: a\nsecret_file: s\nvips: [192.0.2.25]\nhosts: [{{ name: a, gossip: \"192.0.2.11:7946\", \
                  interface: eth0 }}]\nservices:\n- {{ name: web, ports: [80], {service} }}\n"
             );
-            super::all_tracked(&onemac_definition::parse("a", &text).unwrap())
+            super::all_tracked(&onemac_config::parse("a", &text).unwrap())
         };
         let servers = "engine: ipvs, servers: [{ address: 10.0.0.1 }]";
         let gateway = "method: nat, gateway: { address: 10.0.0.254, interface: eth1 }";

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use onemac_definition::{Definition, Host, Mode, Protocol};
+use onemac_config::{Definition, Host, Mode, Protocol};
 
 use super::dnsmasq;
 use super::process::{self, Owner};
@@ -130,7 +130,7 @@ fn judge(
     for ((protocol, port), here) in &by_port {
         for vip in &definition.vips {
             let service = definition.service(setup::service_at(definition, *vip, *protocol, *port));
-            let elsewhere = |service: &onemac_definition::Service| {
+            let elsewhere = |service: &onemac_config::Service| {
                 let listed = service.hosts.is_empty() || service.hosts.iter().any(|it| it.name == host.name);
                 service.backends.is_some() || service.mode == Mode::Off || !listed
             };
@@ -247,7 +247,7 @@ mod tests {
             "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts:\n  - {{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}\n\
              services: [{services}]\n"
         );
-        let definition = onemac_definition::parse("a.yaml", &text).unwrap();
+        let definition = onemac_config::parse("a.yaml", &text).unwrap();
         let sockets = sockets.iter().zip(1..);
         let listeners: Vec<Listener> = sockets
             .map(|((protocol, address, port), inode)| Listener {

@@ -64,7 +64,7 @@ fn check_version(report: &mut Report) {
 pub fn try_kernel(report: &mut Report) {
     const TEXT: &str = "cluster: trial\nsecret_file: none\nvips: [192.0.2.53, \"2001:db8::53\"]\n\
                         hosts: [{ name: here, gossip: \"192.0.2.11:7946\", interface: eth0 }]\n";
-    let definition = onemac_definition::parse("trial", TEXT);
+    let definition = onemac_config::parse("trial", TEXT);
     let secrets = Secrets::parse(&"0".repeat(64));
     if let (Ok(definition), Ok(secrets)) = (definition, secrets) {
         let wanted = setup::wanted(&definition, &definition.hosts[0], &secrets);

@@ -15,7 +15,7 @@ mod site;
 use std::path::Path;
 
 use nix::unistd::geteuid;
-use onemac_definition::{Definition, Host};
+use onemac_config::{Definition, Host};
 use serde::Serialize;
 use serde_json::{Map, Value};
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use onemac_definition::{Definition, Host};
+use onemac_config::{Definition, Host};
 
 use crate::control::messages::Status;
 

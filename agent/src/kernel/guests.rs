@@ -6,7 +6,7 @@ use futures_util::TryStreamExt;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::link::InfoKind;
 use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourMessage};
-use onemac_definition::is_agents_device;
+use onemac_config::is_agents_device;
 use onemac_rules::MacAddr;
 
 use super::link::Links;

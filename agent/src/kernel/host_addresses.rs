@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use onemac_definition::is_agents_device;
+use onemac_config::is_agents_device;
 use onemac_rules::sysctl::{Sysctl, no_arp_for_vips, no_vip_as_source};
 
 /// A global address of this host that is not a VIP.

@@ -5,7 +5,7 @@ use std::thread;
 
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
-use onemac_definition::Xdp;
+use onemac_config::Xdp;
 use onemac_rules::Wanted;
 use rtnetlink::{LinkUnspec, LinkVeth};
 

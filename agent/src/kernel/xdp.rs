@@ -8,8 +8,8 @@ use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
-use onemac_definition::Keyword;
-pub use onemac_definition::Xdp as Mode;
+use onemac_config::Keyword;
+pub use onemac_config::Xdp as Mode;
 use onemac_rules::Wanted;
 use onemac_xdp::{Program, Reject, is_ours};
 use parking_lot::Mutex;

@@ -3,13 +3,13 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use onemac_config::Definition;
 use onemac_core::node::{Action, Input, Node, Start};
 use onemac_core::time::Time;
 use onemac_decisions::agent::{Agent, Output};
 use onemac_decisions::definitions::{Definitions, Kept, Named};
 use onemac_decisions::exchange::Via;
 use onemac_decisions::frames::Frames;
-use onemac_definition::Definition;
 
 use crate::config::secret::Secrets;
 
@@ -30,7 +30,7 @@ services:
 /// Returns the definition, parsed.
 pub fn definition() -> &'static Definition {
     static READ: OnceLock<Definition> = OnceLock::new();
-    READ.get_or_init(|| onemac_definition::parse("", DEFINITION).unwrap())
+    READ.get_or_init(|| onemac_config::parse("", DEFINITION).unwrap())
 }
 
 pub fn secrets() -> Secrets {

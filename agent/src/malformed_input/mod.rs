@@ -101,7 +101,7 @@ fn damaged_definitions() {
         include_str!("../../../examples/director.yaml"),
         include_str!("../../../examples/all-active-nat.yaml"),
     ]);
-    damage::hand_text("definitions", &samples, |text| match onemac_definition::parse("f", text) {
+    damage::hand_text("definitions", &samples, |text| match onemac_config::parse("f", text) {
         Ok(definition) => drop(definition.not_yet()),
         Err(problems) => drop(problems.to_string()),
     });

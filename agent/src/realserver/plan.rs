@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
-use onemac_definition::{
+use onemac_config::{
     Backends, Definition, Link, Method, PortRange, Protocol, ServerAddress, Service, Tunnel,
 };
 use onemac_rules::sysctl::Sysctl;
@@ -420,7 +420,7 @@ mod tests {
              hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\n\
              services:\n- {{ name: mail, ports: [25, 587], backends: {{ {backends} }} }}\n"
         );
-        let definition = onemac_definition::parse("a", &text).unwrap();
+        let definition = onemac_config::parse("a", &text).unwrap();
         let own: Vec<(IpAddr, String)> =
             own.split(' ').map(|own| (own.parse().unwrap(), "eth0".into())).collect();
         let plan = plan(&definition, "mail", &own, None).map_err(|e| e.to_string())?;

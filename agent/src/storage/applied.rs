@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use onemac_definition::Definition;
+use onemac_config::Definition;
 
 use crate::config::setup;
 use crate::storage::files;
@@ -85,7 +85,7 @@ mod tests {
         assert_eq!(texts(), ["one", "one"]);
 
         let text = include_str!("../../../examples/first.yaml");
-        let in_force = onemac_definition::parse("first.yaml", text).unwrap();
+        let in_force = onemac_config::parse("first.yaml", text).unwrap();
         assert!(edit_lost(&file, text, &in_force).is_some_and(|lost| lost.contains("cluster.yaml.former")));
         assert_eq!(edit_lost(&file, "one", &in_force), None, "the edit itself is applied");
         fs::write(&file, text).unwrap();

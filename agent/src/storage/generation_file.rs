@@ -39,7 +39,7 @@ impl GenerationFile {
         kept.history = is_writable.then_some(stored.history);
         if kept.applied == Applied::default() {
             let text = fs::read_to_string(config).unwrap_or_default();
-            let is_in_force = onemac_definition::parse("", &text).is_ok_and(|it| it == *in_force.definition);
+            let is_in_force = onemac_config::parse("", &text).is_ok_and(|it| it == *in_force.definition);
             if is_in_force {
                 kept.applied = stored.applied.clone().with_text(text, in_force);
             }

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use onemac_config::{self as file, AllFailed, Definition, Host, PortRange, Protocol, ServiceHost, Track};
 use onemac_core::node::Partition;
 use onemac_core::service::{Mode, Service};
 use onemac_decisions::definitions::Named;
-use onemac_definition::{self as file, AllFailed, Definition, Host, PortRange, Protocol, ServiceHost, Track};
 
 use crate::config::Config;
 use crate::dice::Dice;
@@ -24,7 +24,7 @@ pub const ODD: u8 = 7;
 
 static PLAIN: LazyLock<Definition> = LazyLock::new(|| {
     let text = "cluster: sim\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{ name: a, gossip: '192.0.2.1:1', interface: eth0 }]";
-    onemac_definition::parse("", text).expect("the definition is valid")
+    onemac_config::parse("", text).expect("the definition is valid")
 });
 
 /// Returns a file; 0 is the one with which the run begins.

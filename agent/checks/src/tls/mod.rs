@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::pin::Pin;
 
-use onemac_definition::TlsOptions;
+use onemac_config::TlsOptions;
 use tokio_openssl::SslStream;
 
 use crate::bounded::Bounded;

@@ -5,7 +5,7 @@ use hickory_proto::op::{Message, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, NS, SOA};
 use hickory_proto::rr::{Name, RData, Record};
 use onemac_checks::{Target, try_once};
-use onemac_definition::{CheckKind, Protocol, Rcode, RecordType};
+use onemac_config::{CheckKind, Protocol, Rcode, RecordType};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 

@@ -3,7 +3,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use onemac_checks::{Target, Trier, try_once};
-use onemac_definition::CheckKind;
+use onemac_config::CheckKind;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tokio::time::{sleep, timeout};
 

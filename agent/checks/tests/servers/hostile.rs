@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use onemac_checks::{Target, try_once};
-use onemac_definition::{CheckKind, Protocol, Rcode, RecordType, TlsOptions};
+use onemac_config::{CheckKind, Protocol, Rcode, RecordType, TlsOptions};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::sleep;

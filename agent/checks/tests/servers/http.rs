@@ -1,6 +1,6 @@
 use std::ops::RangeInclusive;
 
-use onemac_definition::{CheckKind, TlsOptions};
+use onemac_config::{CheckKind, TlsOptions};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::certificates::{self, Authority};

@@ -1,4 +1,4 @@
-use onemac_definition::CheckKind;
+use onemac_config::CheckKind;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use onemac_checks::{Target, try_once};
-use onemac_definition::{CheckKind, Protocol};
+use onemac_config::{CheckKind, Protocol};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 

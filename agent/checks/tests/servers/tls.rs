@@ -1,4 +1,4 @@
-use onemac_definition::{CheckKind, TlsOptions};
+use onemac_config::{CheckKind, TlsOptions};
 
 use super::certificates::{Authority, File, self_signed_server, serve};
 use super::support::{LONG, failure, target};

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use onemac_checks::Target;
-use onemac_definition::{CheckKind, ClientCertificate, TlsOptions};
+use onemac_config::{CheckKind, ClientCertificate, TlsOptions};
 use tempfile::TempDir;
 
 use super::support::{LONG, failure, target};

@@ -1,4 +1,4 @@
-use onemac_definition::{Bytes, CheckKind};
+use onemac_config::{Bytes, CheckKind};
 use tokio::net::UdpSocket;
 
 use super::support::{HERE, LONG, SHORT, closed_port, failure, target};

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use onemac_config::Definition;
 use onemac_core::node::Input;
 use onemac_core::report::HostState;
 use onemac_core::time::Time;
-use onemac_definition::Definition;
 
 use super::{Agent, Output};
 use crate::commands::pending::{PATIENCE, Pending, RETRY};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use onemac_definition::{CheckKind, Definition, Mode};
+use onemac_config::{CheckKind, Definition, Mode};
 
 use crate::for_core::{affinity, services};
 
@@ -222,7 +222,7 @@ mod tests {
             host(1),
             host(2)
         );
-        let definition = onemac_definition::parse("a.yaml", &text).unwrap();
+        let definition = onemac_config::parse("a.yaml", &text).unwrap();
         let of = |running: &[&str]| {
             unserved(&definition, |host| running.contains(&host)).into_keys().collect::<Vec<_>>()
         };
@@ -238,7 +238,7 @@ mod tests {
                 "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\n\
                  hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\n{more}"
             );
-            onemac_definition::parse("a.yaml", &text).unwrap()
+            onemac_config::parse("a.yaml", &text).unwrap()
         };
         let (none, page) = (parse(""), parse("on_event: [/usr/bin/page, me]\n"));
         let check =

@@ -1,7 +1,7 @@
 //! The changes from one definition to another, in words for the operator.
 
+use onemac_config::Definition;
 use onemac_core::node::{Follow, Sources};
-use onemac_definition::Definition;
 
 use super::keys;
 use crate::for_core::{DEFAULT_SERVICE, services, table};
@@ -77,7 +77,7 @@ mod tests {
                 "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{}]\n{more}",
                 hosts.join(", ")
             );
-            onemac_definition::parse("a.yaml", &text).unwrap()
+            onemac_config::parse("a.yaml", &text).unwrap()
         };
         let before = parse(&[1], "services: [{ name: mail, ports: [25] }]");
         assert_eq!(describe(&before, &before), [""; 0]);

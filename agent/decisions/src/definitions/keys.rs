@@ -66,7 +66,7 @@ mod tests {
     fn two_definitions_differ_in_the_keys_that_say_something_else() {
         let of = |hosts: &str, more: &str| {
             let text = format!("cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{hosts}]\n{more}");
-            digests(&onemac_definition::parse("a.yaml", &text).unwrap().to_yaml(), &[7; 32])
+            digests(&onemac_config::parse("a.yaml", &text).unwrap().to_yaml(), &[7; 32])
         };
         let one = "{ name: h1, gossip: '192.0.2.11:7946', interface: eth0 }";
         let other = "{ name: h2, gossip: '192.0.2.12:7946', interface: eth0 }";
@@ -86,8 +86,8 @@ mod tests {
             !differ_in_own_keys(&ours, &of(other, "on_event: [/bin/true]\n"))
                 && !differ_in_own_keys(&ours, &[])
         );
-        let text = include_str!("../../../definition/tests/printed.yaml");
-        let all = digests(&onemac_definition::parse("printed.yaml", text).unwrap().to_yaml(), &[7; 32]);
+        let text = include_str!("../../../config/tests/printed.yaml");
+        let all = digests(&onemac_config::parse("printed.yaml", text).unwrap().to_yaml(), &[7; 32]);
         assert_eq!(
             all.iter().filter(|digest| **digest == 0).count(),
             6,

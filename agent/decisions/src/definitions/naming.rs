@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use onemac_config::{Definition, Host};
 use onemac_core::node::Node;
 use onemac_core::time::Time;
 use onemac_core::view::DefinitionId;
-use onemac_definition::{Definition, Host};
 
 use super::keys;
 use crate::message::VERSION;

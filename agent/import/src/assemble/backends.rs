@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_definition::{
+use onemac_config::{
     Backends, Engine, Flag, Gateway, Keyword, MAX_SERVERS, Method, Netmask, Quorum, Scheduler, Server,
     ServerAddress, Sorry, Tunnel, address_fault,
 };

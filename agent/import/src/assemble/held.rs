@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_definition::{Backends, Mode, PortRange, Protocol, Service, ServiceHost, Track};
+use onemac_config::{Backends, Mode, PortRange, Protocol, Service, ServiceHost, Track};
 
 use super::reach::Taken;
 use super::text::Host;

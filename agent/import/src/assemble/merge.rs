@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use onemac_definition::{Backends, Protocol};
+use onemac_config::{Backends, Protocol};
 
 use crate::lvs::{Target, Virtual};
 

@@ -1,7 +1,7 @@
 //! Makes sure that the printed definition passes `onemac check`. Each part is valid by itself, but a file may have invalid
 //! combinations, and values that the readers here do not check.
 
-use onemac_definition::{Problem, parse};
+use onemac_config::{Problem, parse};
 
 use super::text::{Definition, Part};
 use crate::notes::{Faults, Note};

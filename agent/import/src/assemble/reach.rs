@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
-use onemac_definition::{AllFailed, Backends, MAX_PORTS, Mode, PortRange, Protocol, Service};
+use onemac_config::{AllFailed, Backends, MAX_PORTS, Mode, PortRange, Protocol, Service};
 
 use super::merge::{Draft, Reach};
 use crate::lvs::{Target, Virtual};

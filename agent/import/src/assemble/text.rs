@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
 
-use onemac_definition::{Affinity, Service, address_fault, is_agents_device, services_to_yaml};
+use onemac_config::{Affinity, Service, address_fault, is_agents_device, services_to_yaml};
 
 use super::{Built, Director};
 use crate::general::General;

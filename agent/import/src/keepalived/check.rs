@@ -7,7 +7,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use onemac_definition::{
+use onemac_config::{
     Bytes, Check, CheckKind, ClientCertificate, Keyword, Method, Rcode, RecordType, TlsOptions,
 };
 

@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::net::IpAddr;
 
-use onemac_definition::Method;
+use onemac_config::Method;
 
 use super::election::{self, Candidate};
 use super::nodes::{self, Node};

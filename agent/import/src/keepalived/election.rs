@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use onemac_definition::AllFailed;
+use onemac_config::AllFailed;
 
 use super::tracking::{self, Tracker};
 use super::vrrp::Instance;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use onemac_definition::{Check, CheckKind};
+use onemac_config::{Check, CheckKind};
 
 use super::command::{for_shell, reversed};
 use super::syntax::Statement;

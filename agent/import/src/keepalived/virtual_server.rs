@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_definition::{Flag, Method, Protocol, Scheduler, Tunnel};
+use onemac_config::{Flag, Method, Protocol, Scheduler, Tunnel};
 
 use super::addresses::addresses;
 use super::syntax::Statement;

@@ -9,7 +9,7 @@ fn import(texts: &[String], options: Options<'_>) -> (Definition, Imported) {
     let files: Vec<ConfigFile<'_>> =
         names.into_iter().zip(texts).map(|(name, text)| ConfigFile { name, text }).collect();
     let imported = keepalived_cluster(&files, options).unwrap();
-    (onemac_definition::parse("a", &imported.yaml).unwrap(), imported)
+    (onemac_config::parse("a", &imported.yaml).unwrap(), imported)
 }
 
 /// The config, and the notes that make the import exit with 1.

@@ -71,7 +71,7 @@ fn host_name(path: &Path) -> Option<&str> {
 
 /// UTF-8, or UTF-16 as some editors save it. Comments in another encoding do no harm.
 fn text(bytes: Vec<u8>) -> String {
-    let text = match onemac_definition::decode("", bytes.clone()) {
+    let text = match onemac_config::decode("", bytes.clone()) {
         Ok(text) => text,
         Err(_) => String::from_utf8_lossy(&bytes).into_owned(),
     };

@@ -25,7 +25,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use onemac_definition::{Definition, Method, Mode, Server, ServerAddress, Service};
+use onemac_config::{Definition, Method, Mode, Server, ServerAddress, Service};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::plan;
@@ -53,7 +53,7 @@ pub fn execute(command: Command) -> Result<()> {
         }
         Command::Check { file } => check(&file),
         Command::Schema => {
-            print!("{}", onemac_definition::json_schema());
+            print!("{}", onemac_config::json_schema());
             Ok(())
         }
         Command::Plan { file, host, alive, short, json } => {

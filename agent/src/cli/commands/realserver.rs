@@ -1,6 +1,6 @@
 //! `onemac realserver`, for machines that run no agent.
 
-use onemac_definition::Definition;
+use onemac_config::Definition;
 
 use crate::cli::{Realserver, ServiceOf};
 use crate::config::setup;

@@ -64,7 +64,7 @@ mod tests {
     #[test]
     fn the_short_plan_is_one_screen() {
         let definition =
-            onemac_definition::parse("first.yaml", include_str!("../../../../examples/first.yaml")).unwrap();
+            onemac_config::parse("first.yaml", include_str!("../../../../examples/first.yaml")).unwrap();
         let host = &definition.hosts[0];
         let secrets = Secrets::parse(&"0".repeat(64)).unwrap();
         let alive = definition.hosts.iter().map(|host| host.name.clone()).collect();

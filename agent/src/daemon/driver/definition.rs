@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use onemac_config::Definition;
 use onemac_core::node::{Input, Sources};
 use onemac_decisions::agent::Asker;
 use onemac_decisions::commands::Edit;
 use onemac_decisions::refusal::Refusal;
-use onemac_definition::Definition;
 
 use super::Driver;
 use crate::config::secret::Secrets;
@@ -83,7 +83,7 @@ impl Driver {
     fn admit_former(&self, text: &str) -> std::result::Result<(), String> {
         let Some(former) = applied::former(&self.context.file, text)? else { return Ok(()) };
         let former = String::from_utf8_lossy(&former);
-        let former = onemac_definition::parse("the former config", &former).map_err(|it| it.to_string())?;
+        let former = onemac_config::parse("the former config", &former).map_err(|it| it.to_string())?;
         self.agent.definitions.admit_from_peer(&former)
     }
 

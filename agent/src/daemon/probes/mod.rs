@@ -17,11 +17,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use onemac_config::Definition;
 use onemac_core::node::{Input, Node};
 use onemac_core::sight::{Arrival, IpVersion, Sight};
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
-use onemac_definition::Definition;
 use onemac_rules::{MacAddr, Probed};
 use tokio::sync::oneshot;
 

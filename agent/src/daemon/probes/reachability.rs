@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use onemac_config::Definition;
 use onemac_core::sight::IpVersion;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::reachability::Traffic;
-use onemac_definition::Definition;
 use onemac_rules::MacAddr;
 
 use super::answers::{Heard, Here};

@@ -4,9 +4,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use onemac_config::{Definition, ServerAddress};
 use onemac_core::node::Node;
 use onemac_core::time::Time;
-use onemac_definition::{Definition, ServerAddress};
 use parking_lot::Mutex;
 
 /// Interval at which the kernel's ARP table is read while neighbours are needed.
@@ -105,7 +105,7 @@ mod tests {
     fn next_hops_inside_the_cluster_are_not_probed() {
         let text = "{ cluster: c, secret_file: s, vips: [192.0.2.53],
             hosts: [{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }] }";
-        let definition = onemac_definition::parse("", text).unwrap();
+        let definition = onemac_config::parse("", text).unwrap();
         let hops = [1, 11, 53, 1].map(|n| IpAddr::from([192, 0, 2, n]));
         assert_eq!(routers(&definition, hops.to_vec()), hops[..1]);
     }

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::thread;
 
 use onemac_checks::{Hook, take_ordinary_priority};
-use onemac_definition::Definition;
+use onemac_config::Definition;
 use tokio::sync::{mpsc, oneshot};
 
 pub use self::hook::Deliveries;

@@ -1,10 +1,10 @@
 //! An operator at the hosts: commands and definition files, by the shipped code.
 
+use onemac_config::Definition;
 use onemac_decisions::agent::{Agent, Asker};
 use onemac_decisions::commands::{AdminCommand as Shipped, Edit};
 use onemac_decisions::definitions::Named;
 use onemac_decisions::for_core;
-use onemac_definition::Definition;
 
 use super::World;
 use crate::config::Kind;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use onemac_config::Definition;
 use onemac_core::connection_lists::ConnectionLists;
 use onemac_core::node::{Checkpoint, Input, Node, Start};
 use onemac_core::report::{HostState, Report, Stamp};
@@ -13,7 +14,6 @@ use onemac_decisions::definitions::{Definitions, History, Kept, Named};
 use onemac_decisions::frames::Frames;
 use onemac_decisions::message::VERSION;
 use onemac_decisions::operator::Decided;
-use onemac_definition::Definition;
 
 use super::probes::Seen;
 use super::{Event, Moved, World};

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use onemac_config::{Definition, Mode, PortRange, Protocol, Service};
 use onemac_core::node::{HoldReason, Input, Mutation, Partition};
 use onemac_core::report::{Heard, HostState, Report, Stamp};
 use onemac_core::view::DefinitionId;
-use onemac_definition::{Definition, Mode, PortRange, Protocol, Service};
 use onemac_sim::clock::MS;
 use onemac_sim::config::{Config, Kind, Router};
 use onemac_sim::fault::{AdminCommand, Fault, Incarnation};

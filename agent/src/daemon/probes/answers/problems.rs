@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use onemac_config::Definition;
 use onemac_core::findings::{Fault, Findings, Stranger};
 use onemac_core::node::{HoldReason, HostStatus, Node, Status};
 use onemac_core::sight::IpVersion;
-use onemac_definition::Definition;
 use onemac_rules::MacAddr;
 
 use super::stand_in::who;

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use onemac_definition::{
+use onemac_config::{
     Affinity, AllFailed, Backends, Bytes, Check, CheckKind, ConnectionSync, Definition, Engine, Flag,
     Gateway, Host, IpvsTimeouts, Keyword, Link, MAX_TEXT_BYTES, MacAddr, Method, Metrics, Mode, Netmask,
     Partition, PortRange, Portless, Protocol, Quorum, Rcode, RecordType, Scheduler, Server, ServerAddress,
@@ -79,8 +79,8 @@ fn tls() -> BoxedStrategy<TlsOptions> {
         Just(TlsOptions { verify: false, ..TlsOptions::default() }),
         option::of(path()).prop_map(|ca| TlsOptions { ca, ..TlsOptions::default() }),
     ];
-    let client = (path(), option::of(path()))
-        .prop_map(|(cert, key)| onemac_definition::ClientCertificate { cert, key });
+    let client =
+        (path(), option::of(path())).prop_map(|(cert, key)| onemac_config::ClientCertificate { cert, key });
     (trust, option::of(client)).prop_map(|(trust, client)| TlsOptions { client, ..trust }).boxed()
 }
 

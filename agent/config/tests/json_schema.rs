@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use onemac_definition::{json_schema, parse};
+use onemac_config::{json_schema, parse};
 use serde_json::{Value, json};
 use validator::{accepts, to_json};
 

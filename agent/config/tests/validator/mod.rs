@@ -8,7 +8,7 @@ use regex::Regex;
 use serde_json::Value;
 
 static SCHEMA: LazyLock<Value> =
-    LazyLock::new(|| serde_json::from_str(&onemac_definition::json_schema()).unwrap());
+    LazyLock::new(|| serde_json::from_str(&onemac_config::json_schema()).unwrap());
 
 /// Reads YAML 1.2 as an editor does.
 pub fn to_json(yaml: &str) -> Value {

@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::Path;
 
-use onemac_definition::parse;
+use onemac_config::parse;
 
 fn page() -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/configuration.md");

@@ -1,6 +1,6 @@
 //! Helpers for tests of correct definitions.
 
-use onemac_definition::{Definition, parse};
+use onemac_config::{Definition, parse};
 
 pub fn accept(text: &str) -> Definition {
     parse("test.yaml", text).unwrap_or_else(|problems| panic!("{problems}\n{text}"))

@@ -1,6 +1,6 @@
 //! The table of broken definitions: `broken/NNN-name.yaml` must give exactly `broken/NNN-name.txt`.
 //!
-//! `ONEMAC_BLESS=1 cargo test -p onemac-definition --test broken` rewrites the expectations. Read every changed one by eye: an
+//! `ONEMAC_BLESS=1 cargo test -p onemac-config --test broken` rewrites the expectations. Read every changed one by eye: an
 //! operator may get to see it at three in the morning.
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
@@ -27,7 +27,7 @@ fn stems(extension: &str) -> Vec<String> {
 fn messages(stem: &str) -> String {
     let name = format!("{stem}.yaml");
     let text = fs::read_to_string(folder().join(&name)).unwrap();
-    match onemac_definition::parse(&name, &text) {
+    match onemac_config::parse(&name, &text) {
         Ok(definition) => panic!("{name} was accepted:\n{}", definition.to_yaml()),
         Err(problems) => format!("{problems}\n"),
     }
@@ -62,7 +62,7 @@ fn the_table_is_whole() {
 fn problems_stand_in_the_order_of_the_file_and_point_into_it() {
     for stem in stems("yaml") {
         let text = fs::read_to_string(folder().join(format!("{stem}.yaml"))).unwrap();
-        let problems = onemac_definition::parse(&stem, &text).unwrap_err();
+        let problems = onemac_config::parse(&stem, &text).unwrap_err();
         let places: Vec<(usize, usize)> = problems.iter().map(|p| (p.line, p.column)).collect();
         assert!(places.is_sorted(), "{stem}: {places:?}");
         for (line, column) in places {

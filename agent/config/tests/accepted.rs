@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use common::{TWO_HOSTS, accept};
-use onemac_definition::{
+use onemac_config::{
     Affinity, AllFailed, Backends, Check, CheckKind, Definition, Engine, Flag, Gateway, Host, Link, Method,
     Metrics, Netmask, Partition, PortRange, Protocol, Quorum, Rcode, RecordType, Scheduler, Server,
     ServerAddress, Service, ServiceHost, Sorry, Timing, TlsOptions, Track, Tunnel, Xdp, parse,
