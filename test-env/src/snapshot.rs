@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
@@ -26,6 +28,8 @@ const VOLATILE: &[&str] = &[
     "mptcp/blackhole",
     "fib_multipath_hash_seed",
 ];
+
+const DAD_PATIENCE: Duration = Duration::from_secs(30);
 
 impl Snapshot {
     /// Takes the state of a namespace.
@@ -68,6 +72,12 @@ impl Snapshot {
     /// # Errors
     /// When one of the tools fails.
     pub fn take_comparable(netns: &Netns) -> Result<Self> {
+        // A link-local address gets its local route only when duplicate address detection has finished.
+        let deadline = Instant::now() + DAD_PATIENCE;
+        while !netns.run("ip", &["-6", "addr", "show", "tentative"])?.trim().is_empty() {
+            ensure!(Instant::now() < deadline, "an IPv6 address stays tentative");
+            sleep(Duration::from_millis(100));
+        }
         let mut items = Self::take(netns)?.items;
         items.retain(|key, _| !key.starts_with("table ") && !key.contains("/veth") && !key.ends_with("_key"));
         let mut tables: Vec<String> = Vec::new();
@@ -100,8 +110,14 @@ impl Snapshot {
         for key in keys {
             let (before, after) = (self.items.get(key), later.items.get(key));
             if before != after {
-                let show = |value: Option<&String>| value.map_or("nothing", |value| value.trim()).to_owned();
-                text.push_str(&format!("{key}:\n  before: {}\n  after:  {}\n", show(before), show(after)));
+                let show = |value: Option<&String>, other: Option<&String>| {
+                    let Some(value) = value else { return "nothing".to_owned() };
+                    let is_shared = |line: &&str| other.is_some_and(|text| text.lines().any(|it| it == *line));
+                    let own: Vec<&str> = value.lines().filter(|line| !is_shared(line)).collect();
+                    if own.is_empty() { "(no additional lines)".to_owned() } else { own.join("\n") }
+                };
+                let (before, after) = (show(before, after), show(after, before));
+                text.push_str(&format!("{key}:\n  before: {before}\n  after:  {after}\n"));
             }
         }
         text
