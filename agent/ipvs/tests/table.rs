@@ -180,7 +180,7 @@ fn daemons_timeouts_and_refusals() -> Result<()> {
         ensure!(matches!(unknown, Err(Error::NoScheduler(name)) if name == "fastest"));
         ipvs.change(&Change::AddService(service(key, "rr", Vec::new())))?;
         let again = ipvs.change(&Change::AddService(service(key, "rr", Vec::new()))).unwrap_err().to_string();
-        ensure!(again.starts_with("the kernel refused `ipvsadm -A -f 1 -s rr`"), "{again}");
+        ensure!(again.starts_with("the kernel rejected `ipvsadm -A -f 1 -s rr`"), "{again}");
         ipvs.change(&Change::DeleteService(key))?;
         ipvs.change(&Change::DeleteService(key))?;
         Ok(())
