@@ -1,4 +1,5 @@
-//! Completions. The shell's script asks this program at each press of the key, so they offer the names of hosts and services.
+//! Shell completion. The completion script calls this binary on every Tab press, so it can offer host and service
+//! names.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -14,16 +15,16 @@ use crate::control::{DEFAULT_RUN_DIR, client};
 use crate::observe::conditions::Code;
 use crate::util::runtime::runtime;
 
-/// The variable by which the shell's script asks.
+/// Environment variable that the completion script sets to request completions.
 const VARIABLE: &str = "ONEMAC_COMPLETE";
 const PROGRAM: &str = "onemac";
 
-/// Answers the shell's script, if that is who asks, and ends the program then.
+/// Prints completions and exits if the process was invoked by the completion script.
 pub fn answer() {
     CompleteEnv::with_factory(|| named(examples::command())).var(VARIABLE).bin(PROGRAM).complete();
 }
 
-/// The script of a shell.
+/// Returns the completion script for `shell`.
 pub(crate) fn script(shell: clap_complete::Shell) -> std::io::Result<String> {
     let mut script = Vec::new();
     if let Some(shell) = Shells::builtins().completer(&shell.to_string()) {
@@ -32,7 +33,7 @@ pub(crate) fn script(shell: clap_complete::Shell) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&script).into_owned())
 }
 
-/// The command, which offers names wherever one is expected.
+/// Adds completion candidates to every argument that takes a host name, service name or warning code.
 fn named(command: Command) -> Command {
     let offer = |arg: Arg| match arg.get_id().as_str() {
         "host" | "alive" => arg.add(ArgValueCandidates::new(|| names().0)),
@@ -47,7 +48,8 @@ fn named(command: Command) -> Command {
     command.mut_args(offer).mut_subcommands(named)
 }
 
-/// The hosts and the services: of the definition in the command line, else of the running agent, else of the usual definition.
+/// Returns the host and service names. They come from the config file on the command line if there is one, otherwise
+/// from the running agent, and otherwise from the default config file.
 fn names() -> (Vec<CompletionCandidate>, Vec<CompletionCandidate>) {
     let words: Vec<PathBuf> = env::args_os().map(PathBuf::from).collect();
     let of_file = |file: &Path| {

@@ -1,10 +1,10 @@
-//! Examples of the commands, for `--help` and the manual pages.
+//! Usage examples for `--help` and the manual pages.
 
 use clap::{Command, CommandFactory};
 
 use super::Cli;
 
-/// Examples of each command: lines to type, with their purpose.
+/// Examples for each command, as pairs of command line and description.
 pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
     (
         "run",
@@ -149,7 +149,7 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
     ),
 ];
 
-/// Related commands of each command.
+/// Related commands to list for each command.
 pub(crate) const RELATED: &[(&str, &[&str])] = &[
     ("run", &["check", "replay", "clean"]),
     ("check", &["plan", "doctor", "schema"]),
@@ -176,13 +176,13 @@ pub(crate) const RELATED: &[(&str, &[&str])] = &[
     ("import", &["check", "backend"]),
 ];
 
-/// Returns the examples of a command as text, one a line.
+/// Formats the examples for a command, one per line.
 pub(crate) fn of(command: &str) -> Option<String> {
     let (_, examples) = EXAMPLES.iter().find(|(name, _)| *name == command)?;
     Some(examples.iter().map(|(line, about)| format!("  # {about}\n  {line}\n")).collect())
 }
 
-/// Returns the command line with the examples of each command in its help.
+/// Returns the CLI definition with examples added to each command's help.
 pub fn command() -> Command {
     let mut all = Cli::command();
     for (words, _) in EXAMPLES {
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_command_has_examples_that_can_be_typed() {
+    fn every_command_has_valid_examples() {
         let mut all = command();
         all.build();
         for command in all.get_subcommands().filter(|command| command.get_name() != "help") {

@@ -1,4 +1,4 @@
-//! `--instance NAME`: other defaults for the definition and the run directory.
+//! `--instance NAME`: changes the default config file and run directory.
 
 use std::path::PathBuf;
 
@@ -7,8 +7,8 @@ use clap::{Arg, ArgMatches, Command};
 
 use crate::config::instance;
 
-/// Parses the command line, and chooses the instance of this process. `defaults` are the definition and the run directory of the
-/// unnamed instance.
+/// Parses the command line and selects the instance for this process. `defaults` holds the config file and run
+/// directory of the unnamed instance.
 pub fn matches(command: Command, defaults: [&str; 2]) -> ArgMatches {
     let name = command.clone().get_matches().get_one::<String>("instance").cloned();
     let mut command = match &name {
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_instance_has_its_own_definition_and_run_directory() {
+    fn instance_changes_default_config_and_run_dir() {
         let parsed = |line: &str| {
             let command = with_defaults(examples::command(), [DEFAULT_DEFINITION, DEFAULT_RUN_DIR], "dmz");
             format!("{:?}", Cli::from_arg_matches(&command.get_matches_from(line.split(' '))).unwrap())

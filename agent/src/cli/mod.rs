@@ -1,4 +1,4 @@
-//! The command line. One table for the parser, `--help`, the completions and the manual page.
+//! Command-line interface. The parser, `--help`, shell completions and manual pages are all generated from these types.
 
 use std::net::IpAddr;
 use std::ops::Deref;
@@ -36,18 +36,18 @@ pub struct Cli {
     pub instance: Option<String>,
 }
 
-/// Parses the command line; ends the program if it is wrong.
+/// Parses the command line, and exits the process if it is invalid.
 pub fn matches() -> clap::ArgMatches {
     instance::matches(examples::command(), [DEFAULT_DEFINITION, DEFAULT_RUN_DIR])
 }
 
-/// Path at which the package's unit expects the definition.
+/// Path of the config file used by the packaged systemd unit.
 const DEFAULT_DEFINITION: &str = "/etc/onemac/cluster.yaml";
 
 static VERSION: LazyLock<String> = LazyLock::new(messages::version_text);
 
-/// Parses a client's address; drops the zone of a link-local one such as `fe80::1%eth0`, which only means something on this
-/// machine.
+/// Parses a client address. The zone of a link-local address such as `fe80::1%eth0` is dropped, because it is only
+/// meaningful on this machine.
 fn client_address(text: &str) -> Result<IpAddr, String> {
     let address = text.split('%').next().unwrap_or_default();
     address

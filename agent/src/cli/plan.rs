@@ -1,4 +1,4 @@
-//! The state that `run` would install, computed without installing it.
+//! Computes the state that `run` would install, without installing it.
 
 mod short;
 
@@ -17,7 +17,7 @@ use crate::director::virtual_services::{self, VirtualService};
 use crate::director::{engine, synchronisation, timeouts};
 use crate::kernel::host_prefix;
 
-/// Plan for one host, with some hosts alive.
+/// Plan for one host, given a set of live hosts.
 #[derive(Debug, Serialize)]
 pub struct Plan {
     pub cluster: String,
@@ -25,26 +25,26 @@ pub struct Plan {
     /// Hosts that are assumed to be alive.
     pub alive: Vec<String>,
     pub link: Link,
-    /// Device of the real servers' gateway.
+    /// Interface that acts as the gateway for the real servers.
     pub gateway: Option<Link>,
     pub sysctls: Vec<Setting>,
-    /// Rules in the form that `nft -f` reads.
+    /// Ruleset in the syntax accepted by `nft -f`.
     pub nft: String,
-    /// Places at which packets meet the rules.
+    /// Netfilter hooks that the rules are attached to.
     #[serde(skip)]
     pub hooks: Vec<Hook>,
     pub slices: u32,
-    /// Slices of `default`, the service for everything that no other takes, that the host accepts.
+    /// Slices that the host accepts for `default`, the service that handles traffic not matched by any other.
     pub owned: Vec<u32>,
     /// Slices that the host accepts, by service.
     pub services: BTreeMap<String, Vec<u32>>,
-    /// Engine and method that forward each service with real servers.
+    /// Forwarding engine and method for each service that has real servers.
     pub forwarded_by: BTreeMap<String, String>,
-    /// Virtual services of the kernel's IPVS, with every server healthy.
+    /// IPVS virtual services, assuming that every real server is healthy.
     pub ipvs: Vec<VirtualService>,
-    /// Daemons that synchronise connections with other directors, as commands of ipvsadm.
+    /// IPVS connection synchronisation daemons, as ipvsadm commands.
     pub synchronisation: Vec<String>,
-    /// Timeouts of IPVS, as a command of ipvsadm; 0 leaves one as it is.
+    /// IPVS timeouts, as an ipvsadm command. A value of 0 leaves that timeout unchanged.
     pub timeouts: Option<String>,
 }
 
@@ -52,35 +52,36 @@ pub struct Plan {
 pub struct Link {
     pub name: String,
     pub kind: &'static str,
-    /// Device below this one.
+    /// Parent interface.
     pub on: String,
     /// Cluster MAC.
     pub mac: String,
-    /// The device's own address, which differs if the cluster MAC is a group address.
+    /// MAC address of the interface itself, which differs from the cluster MAC if that is a multicast address.
     pub own_mac: String,
-    /// IPv4 group that the device joins, in link mode `igmp`.
+    /// IPv4 multicast group that the interface joins in link mode `igmp`.
     pub group: Option<String>,
     /// IP addresses with prefix length.
     pub addresses: Vec<String>,
 }
 
-/// Place at which packets meet rules.
+/// A netfilter hook that rules are attached to.
 #[derive(Debug)]
 pub struct Hook {
-    /// Table's family, hook and device, as nft writes them.
+    /// Table family, hook and interface, in nft notation.
     pub place: String,
     pub purpose: String,
 }
 
 #[derive(Debug, Serialize)]
 pub struct Setting {
-    /// Name as sysctl(8) takes it.
+    /// Name in the format used by sysctl(8).
     pub name: String,
     pub value: u32,
     pub reason: &'static str,
 }
 
-/// Returns the plan for `host`. `wanted` is the part that does not depend on the living hosts.
+/// Returns the plan for `host`. `wanted` is the part of the desired state that does not depend on which hosts are
+/// alive.
 pub fn plan(definition: &Definition, host: &Host, alive: Vec<String>, wanted: Wanted) -> Plan {
     let owned_of = |service: &str| -> Vec<u32> {
         match alive.contains(&host.name) {
@@ -94,7 +95,7 @@ pub fn plan(definition: &Definition, host: &Host, alive: Vec<String>, wanted: Wa
     let has = |v4: bool| definition.vips.iter().any(|vip| vip.is_ipv4() == v4);
     let mut settings = sysctl::of(&wanted, true);
     if wanted.forwards.iter().any(|forward| forward.method == Forwarding::Nat) {
-        // The agent also sets those of the devices that lead to its real servers.
+        // The agent also sets these on the interfaces that lead to its real servers.
         settings.extend(sysctl::forwarding([host.interface.as_str()], has(true), has(false)));
     }
     let addresses =
@@ -152,7 +153,7 @@ fn hooks(rules: &Ruleset) -> Vec<Hook> {
 }
 
 fn setting(s: &Sysctl) -> Setting {
-    // sysctl(8) swaps the separators: dots within a device's name become slashes.
+    // sysctl(8) swaps the separators, so dots in an interface name become slashes.
     let name = s.path.chars().map(|c| match c {
         '/' => '.',
         '.' => '/',
@@ -162,7 +163,7 @@ fn setting(s: &Sysctl) -> Setting {
 }
 
 impl Plan {
-    /// Returns the plan as a script for people: its comments and the nft text together load with `nft -f`.
+    /// Returns the plan as a human-readable, commented script that can be loaded with `nft -f`.
     pub fn to_text(&self) -> String {
         let mut text = format!(
             "# cluster {}, host {}, assuming these hosts are up: {}; owns {} of {} slices\n#\n# link: {} ({} on {}), {}\n",

@@ -1,4 +1,4 @@
-//! `onemac run`, as far as it is a command.
+//! `onemac run`: sets up the process and logging, then runs the agent.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, IsTerminal};
@@ -19,16 +19,17 @@ use crate::util::error::Result;
 use crate::util::priority;
 use crate::util::runtime::runtime;
 
-/// Time for which the last lines of the log may delay the end.
+/// Maximum time to wait for the log to be flushed on exit.
 const LAST_LINES: Duration = Duration::from_secs(1);
 
-/// Runs the agent until it ends.
+/// Runs the agent until it exits.
 pub fn run(config: &Path, host: Option<&str>, record: Option<&Path>, run_dir: &Path) -> Result<()> {
-    // A journal that is restarted, or a pipe whose reader has gone, costs lines of the log and not the agent.
-    // SAFETY: no thread exists yet, and to ignore SIGPIPE needs no handler.
+    // If journald restarts or the reader of a pipe exits, the agent should lose log lines rather than be killed.
+    // SAFETY: no other threads exist yet, and ignoring SIGPIPE does not install a handler.
     let _ = unsafe { signal(Signal::SIGPIPE, SigHandler::SigIgn) };
     close_inherited();
-    // Before any thread, which inherits the priority: a starved thread would delay all that share a lock with it.
+    // Raise the priority before spawning any threads, so that they all inherit it. A starved thread would delay every
+    // thread that shares a lock with it.
     let raised = priority::raise();
     let (log, journal) = open_log().map_err(cannot!("start the log"))?;
     let _last_lines = LastLines(log.clone());
@@ -41,7 +42,7 @@ pub fn run(config: &Path, host: Option<&str>, record: Option<&Path>, run_dir: &P
     runtime()?.block_on(daemon::run(config, host, record, run_dir, log))
 }
 
-/// The journal if systemd has connected standard error to it, else standard error.
+/// Opens the journal if systemd has connected standard error to it, and standard error otherwise.
 fn open_log() -> io::Result<(Log, bool)> {
     match journal::has_stderr() {
         true => Ok((Log::to(Journal::open()?)?, true)),
@@ -49,12 +50,12 @@ fn open_log() -> io::Result<(Log, bool)> {
     }
 }
 
-/// Returns the filter that a value of `ONEMAC_LOG` asks for; the usual one if it is empty or unreadable.
+/// Parses the value of `ONEMAC_LOG` into a log filter. Returns the default filter if the value is empty or invalid.
 fn filter(asked: &str) -> Targets {
     let parts: Vec<&str> = asked.split(',').map(str::trim).filter(|part| !part.is_empty()).collect();
     let asked = parts.join(",").parse().ok().filter(|_| !parts.is_empty());
-    // chitchat warns of every dead seed in every round; the core tells which hosts are alive. netlink_proto takes news
-    // of settings that it cannot decode for an error.
+    // chitchat warns about every dead seed in every round, although the core already reports which hosts are alive.
+    // netlink_proto logs an error for every settings notification that it cannot decode.
     let quiet = [("chitchat", LevelFilter::ERROR), ("netlink_proto", LevelFilter::OFF)];
     asked.unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO).with_targets(quiet))
 }
@@ -73,7 +74,7 @@ fn start_log(log: &Log, journal: bool) {
             .with_target(false);
         tracing_subscriber::registry().with(filter).with(lines).init();
     }
-    // The usual hook writes to standard error itself, and would delay the end until its output is read.
+    // The default panic hook writes directly to standard error, which would block the exit until that output is read.
     panic::set_hook(Box::new(|panic| {
         let trace = Backtrace::capture();
         match trace.status() {
@@ -83,7 +84,7 @@ fn start_log(log: &Log, journal: bool) {
     }));
 }
 
-/// Waits for the log on drop, however the agent ends.
+/// Guard that flushes the log on drop, regardless of how the agent exits.
 struct LastLines(Log);
 
 impl Drop for LastLines {
@@ -99,7 +100,7 @@ mod tests {
     use super::filter;
 
     #[test]
-    fn blanks_and_spare_commas_in_the_filter_silence_nothing() {
+    fn log_filter_ignores_whitespace_and_extra_commas() {
         let most = |asked, target| {
             let levels = [Level::DEBUG, Level::INFO, Level::WARN, Level::ERROR];
             levels.into_iter().find(|level| filter(asked).would_enable(target, level))

@@ -1,4 +1,4 @@
-//! `onemac slices`: owners of slices and moves, as ranges and as a map.
+//! `onemac slices`: shows slice owners and handovers, as ranges and as a map.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,16 +8,16 @@ use crate::control::messages::{Slice, Slices};
 use crate::util::error::Result;
 use crate::util::stdout::print_json;
 
-/// Slices in a row of the map.
+/// Number of slices per row of the map.
 const ROW: usize = 64;
-/// The width to which ranges are folded.
+/// Line width at which the lists of ranges are wrapped.
 const WIDTH: usize = 100;
-/// Signs in the map, one for each host in the order of their names; the rest share the last.
+/// Symbols used in the map, assigned to hosts in name order. Any remaining hosts share the last symbol.
 const SIGNS: &str = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789#";
 const MOVING: char = '*';
 const NOBODY: char = '.';
 
-/// `onemac slices`.
+/// Runs `onemac slices`.
 pub fn slices(run_dir: &Path, json: bool) -> Result<()> {
     let slices: Slices = inspect::ask(run_dir, "/slices")?;
     if json {
@@ -76,12 +76,12 @@ fn text(service: &str, slices: &[Slice]) -> String {
     text
 }
 
-/// Whether a slice is accepted by another host than its owner, or by none yet.
+/// Returns whether the slice is being accepted by a host other than its owner, or is not yet accepted by any host.
 fn moves(slice: &Slice) -> bool {
     slice.owner.is_some() && (slice.claimed_by.len() != 1 || slice.claimed_by.first() != slice.owner.as_ref())
 }
 
-/// `1 2 3 7` as `1-3`, `7`.
+/// Collapses consecutive numbers into ranges, so that `1 2 3 7` becomes `1-3`, `7`.
 fn ranges(numbers: &[u32]) -> Vec<String> {
     let mut parts: Vec<(u32, u32)> = Vec::new();
     for &n in numbers {
@@ -94,7 +94,7 @@ fn ranges(numbers: &[u32]) -> Vec<String> {
     parts.iter().map(part).collect()
 }
 
-/// Words in lines, each below the first word.
+/// Wraps `words` after `label`, aligning continuation lines with the first word.
 fn folded(label: &str, words: &[String]) -> String {
     let words = [&label[..label.len() - 1]].into_iter().chain(words.iter().map(String::as_str));
     crate::util::names::folded(words, WIDTH, label.chars().count()).join("\n") + "\n"
@@ -105,13 +105,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_become_ranges() {
+    fn collapses_numbers_into_ranges() {
         assert_eq!(ranges(&[]), Vec::<String>::new());
         assert_eq!(ranges(&[0, 1, 2, 5, 7, 8]), ["0-2", "5", "7-8"]);
     }
 
     #[test]
-    fn the_map_shows_who_owns_what_and_what_moves() {
+    fn map_shows_owners_and_handovers() {
         let slice = |number, owner: Option<&str>, by: &[&str]| Slice {
             slice: number,
             owner: owner.map(String::from),
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lines_are_folded() {
+    fn wraps_long_lines() {
         let words: Vec<String> = (0..100).map(|n| format!("{}", n * 2)).collect();
         let text = folded("ns1  ", &words);
         assert!(text.lines().count() > 2 && text.lines().all(|line| line.len() <= WIDTH), "{text}");

@@ -1,5 +1,5 @@
-//! `onemac status`: the hosts, then the warnings with their advice (most urgent first), then the details. On a terminal, the
-//! output is cut to one screen.
+//! `onemac status`: prints the hosts, then the warnings with their advice (most urgent first), then the details. On a
+//! terminal, the output is truncated to one screen.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
@@ -18,10 +18,10 @@ use crate::util::error::Result;
 use crate::util::names::{NAMES, folded, some};
 use crate::util::stdout::print_json;
 
-/// Width of a host's row in a file or a pipe.
+/// Width of a row in the host table when the output is a file or a pipe.
 const WIDTH: usize = 120;
 
-/// `onemac status`.
+/// Runs `onemac status`.
 pub fn status(run_dir: &Path, json: bool) -> Result<()> {
     if json {
         return print_json(&whole_status(run_dir)?);
@@ -44,7 +44,7 @@ struct Screen {
     height: usize,
 }
 
-/// Warnings about servers on this host, which this program can see and the agent may not.
+/// Returns warnings about server processes on this host, which the CLI can inspect but the agent may not be able to.
 fn of_servers(status: &Status) -> Vec<Warning> {
     let definition = setup::load_definition(&status.program.config).ok();
     let host = definition.as_ref().and_then(|definition| Some((definition, definition.host(&status.host)?)));
@@ -75,7 +75,7 @@ fn text(s: &Status, screen: Option<Screen>) -> String {
     lines.into_iter().map(|line| line + "\n").collect()
 }
 
-/// Breaks a sentence that is too long between its words. Rows of tables, which have gaps, stay whole.
+/// Word-wraps a line that is too long. Table rows, recognised by their runs of spaces, are not wrapped.
 fn broken(line: &str, width: usize) -> Vec<String> {
     if line.chars().count() <= width || line.trim_start().contains("  ") {
         return vec![line.into()];
@@ -83,7 +83,7 @@ fn broken(line: &str, width: usize) -> Vec<String> {
     folded(line.split(' '), width, 5)
 }
 
-/// The lines that fit on a screen above the next prompt, and the number of the others.
+/// Truncates the output to fit on the screen above the next prompt, and appends the number of omitted lines.
 fn beginning(lines: Vec<String>, Screen { width, height }: Screen) -> Vec<String> {
     let rows = |line: &String| line.chars().count().div_ceil(width.max(1)).max(1);
     let room = height.saturating_sub(1);
@@ -108,7 +108,7 @@ fn heading(s: &Status) -> Vec<String> {
     ]
 }
 
-/// Says whether the hosts agree on the membership.
+/// Describes whether the hosts agree on the membership.
 pub fn membership(s: &Status) -> String {
     match (&s.view.id, s.view.agreed) {
         (None, _) => "no membership yet".into(),
@@ -117,12 +117,14 @@ pub fn membership(s: &Status) -> String {
     }
 }
 
-/// The hosts. Where they would fill a screen, this one and those that do not serve come first, and the others are counted.
+/// Renders the host table. If it would fill the screen, the local host and the hosts that are not serving are listed
+/// first, and the rest are summarised as a count.
 fn table(s: &Status, screen: Option<Screen>) -> Vec<String> {
     let width = s.hosts.iter().map(|h| h.name.len()).max().unwrap_or(0).max(4);
     let row = |host: &Host| {
         let mark = if host.name == s.host { '*' } else { ' ' };
-        // It reports that it hears nobody, and serves nobody.
+        // A host that is down but still sends heartbeats is isolated: it reports that it receives nothing and serves no
+        // clients.
         let is_heard = host.heard_ms.is_some_and(|ms| ms < s.expiry_ms);
         let state = if host.state == "gone" && is_heard { "isolated" } else { host_state(&host.state) };
         let (weight, heard) = (host.weight, heard(host, &s.host));
@@ -144,14 +146,15 @@ fn table(s: &Status, screen: Option<Screen>) -> Vec<String> {
     [heads].into_iter().chain(hosts.into_iter().map(row)).chain(others).collect()
 }
 
-/// Number of slices that a host accepts, of each service, as far as there is room. Services with the same number stand together.
+/// Formats the number of slices that a host accepts for each service, truncated to `room` columns. Services with the
+/// same count are grouped.
 fn shares(host: &Host, all: u32, room: usize) -> String {
     let mut by_count: BTreeMap<u32, Vec<&String>> = BTreeMap::new();
     for (service, count) in &host.slices {
         by_count.entry(*count).or_default().push(service);
     }
     let mut groups: Vec<(&u32, &Vec<&String>)> = by_count.iter().rev().collect();
-    // A few services have the same order in every row; of many, the largest shares come first.
+    // With few services, use the same order in every row. With many, list the largest shares first.
     if host.slices.len() <= NAMES {
         groups.sort_by_key(|(_, services)| services[0]);
     }
@@ -175,7 +178,7 @@ fn shares(host: &Host, all: u32, room: usize) -> String {
     text
 }
 
-/// Time since a host was last heard.
+/// Formats the time since the last heartbeat from a host.
 pub fn heard(host: &Host, me: &str) -> String {
     match host.heard_ms {
         _ if host.name == me => "-".into(),
@@ -185,9 +188,10 @@ pub fn heard(host: &Host, me: &str) -> String {
     }
 }
 
-/// Moves, what operators have taken out, and why hosts do not serve, unless a warning says it.
+/// Returns lines describing handovers, drained hosts, and why hosts are not serving (unless a warning already covers
+/// it).
 pub fn details(s: &Status) -> Vec<String> {
-    // A host that joins takes nothing yet.
+    // A joining host does not take over any slices yet.
     let moves = s.services.iter().filter(|service| service.unsettled > 0 && s.state != "joining");
     let moves = moves.map(|service| {
         format!("service {}: handing over {} to or from {}", service.name, slices(service.unsettled), s.host)
@@ -207,7 +211,7 @@ pub fn details(s: &Status) -> Vec<String> {
     moves.chain(s.hosts.iter().flat_map(of_host)).chain(not_serving(s)).collect()
 }
 
-/// Hosts that serve none of a service, with the reasons.
+/// Lists the hosts that are not serving a service, with the reasons.
 fn not_serving(s: &Status) -> Vec<String> {
     let mut reasons: Vec<((String, String), Vec<&str>)> = Vec::new();
     let mut tell = |service, host: &str, why: &str| {
@@ -246,7 +250,7 @@ fn not_serving(s: &Status) -> Vec<String> {
     reasons.into_iter().map(line).collect()
 }
 
-/// Real servers of director mode.
+/// Renders the table of real servers for services in director mode.
 fn servers(s: &Status) -> Vec<String> {
     let forwarded: Vec<_> = s.services.iter().filter(|service| !service.backends.is_empty()).collect();
     if forwarded.is_empty() {
@@ -276,7 +280,8 @@ mod tests {
 
     const SMALL: Screen = Screen { width: 80, height: 24 };
 
-    /// Two hosts with 64 services, all ill for reasons that differ in the port, as the agent tells it.
+    /// Returns the status that the agent reports for two hosts with 64 unhealthy services, whose failure reasons differ
+    /// only in the port.
     fn all_unhealthy() -> Status {
         let mut status = example();
         let service = status.services.remove(0);
@@ -317,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_few_services_have_the_same_order_on_every_host() {
+    fn short_service_list_has_stable_order() {
         let of = |default, web| {
             let slices = [("default".to_owned(), default), ("web".to_owned(), web)].into();
             shares(&Host { slices, ..example().hosts.remove(0) }, 1024, WIDTH)
@@ -327,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_and_the_worst_fault_are_always_on_the_screen() {
+    fn truncated_output_keeps_hosts_and_most_severe_fault() {
         let mut status = all_unhealthy();
         let host = status.hosts[0].clone();
         status.hosts = (0..60).map(|n| Host { name: format!("h{n}"), ..host.clone() }).collect();

@@ -1,4 +1,4 @@
-//! `onemac status --check`: whether this host serves, in one line and an exit code.
+//! `onemac status --check`: reports whether this host is serving, as one line of output and an exit code.
 
 use std::path::Path;
 
@@ -7,12 +7,12 @@ use crate::control::messages::{Service, Status};
 use crate::util::error::{Failure, Result};
 use crate::util::names::some;
 
-/// Maximum length of a disagreement that is only one host's death or start, in expiries.
+/// Longest membership disagreement that a single host failing or starting can cause, in multiples of the expiry time.
 const EXPIRIES: u64 = 2;
 
-/// Prints whether this host serves that service, or any; an error if it does not.
+/// Prints whether this host is serving `service` (or any service, if `None`), and returns an error if it is not.
 pub fn check(run_dir: &Path, service: Option<&str>) -> Result<()> {
-    // Monitoring reads standard output, also after an error.
+    // Monitoring systems read standard output, so print errors there too.
     let status: Status = ask(run_dir, "/status").inspect_err(|why| println!("{why}"))?;
     known_service(&status, service)?;
     let (line, code) = match verdict(&status, service) {
@@ -23,7 +23,7 @@ pub fn check(run_dir: &Path, service: Option<&str>) -> Result<()> {
     code
 }
 
-/// One line with the services of this host, or the reason why it does not serve.
+/// Returns a one-line summary of what this host is serving, or the reason why it is not serving.
 fn verdict(status: &Status, service: Option<&str>) -> std::result::Result<String, String> {
     let host = &status.host;
     let asked = || status.services.iter().filter(|s| service.is_none_or(|name| s.name == name));
@@ -79,14 +79,14 @@ mod tests {
     }
 
     #[test]
-    fn a_host_serves_what_it_owns_while_the_hosts_agree() {
+    fn check_requires_owned_slices_and_agreement() {
         assert_eq!(verdict(&status(""), None), Ok("a serves web 512 of 1024 slices".into()));
         assert_eq!(verdict(&status(""), Some("web")), Ok("a serves web 512 of 1024 slices".into()));
         assert_eq!(
             verdict(&status(""), Some("dns")),
             Err("a does not serve dns: unhealthy: SERVFAIL".into())
         );
-        // A death in the cluster is noticed by a disagreement that is soon over.
+        // A host failure causes a brief disagreement, which must not fail the check.
         assert!(verdict(&status("/view/agreed=false /view/disagreed_ms=1740"), None).is_ok());
         assert!(verdict(&status("/view/agreed=false /view/disagreed_ms=1741"), None).is_err());
         let mut failed = status("");

@@ -1,4 +1,4 @@
-//! The plan on a screen, for a person who wants to know what an agent changes on this machine.
+//! One-screen summary of what the agent would change on this machine.
 
 use std::fmt::Write;
 
@@ -7,7 +7,7 @@ use crate::config::instance::names;
 use crate::util::names::some;
 
 impl Plan {
-    /// Returns devices, addresses, settings, and what the rules do at each place.
+    /// Returns a summary of the interfaces, addresses and sysctls, and of what the rules do at each hook.
     pub fn to_short_text(&self) -> String {
         let slices = self.services.iter().map(|(name, owned)| format!("{name} {}", owned.len()));
         let slices = some(&slices.collect::<Vec<_>>());
@@ -35,7 +35,7 @@ impl Plan {
         for hook in &self.hooks {
             let _ = writeln!(text, "  {:width$}  {}", hook.place, hook.purpose);
         }
-        // Settings of devices that the agent makes concern nobody else.
+        // Sysctls on interfaces that the agent creates do not affect anything else, so only count them.
         let made = |name: &str| {
             [Some(&self.link), self.gateway.as_ref()]
                 .into_iter()
@@ -62,7 +62,7 @@ mod tests {
     use crate::config::setup;
 
     #[test]
-    fn the_short_plan_is_one_screen() {
+    fn short_plan_fits_on_one_screen() {
         let definition =
             onemac_config::parse("first.yaml", include_str!("../../../../examples/first.yaml")).unwrap();
         let host = &definition.hosts[0];

@@ -1,4 +1,4 @@
-//! State of the screen, and its changes by keys.
+//! UI state of `onemac top`, and the key handling that updates it.
 
 use ratatui::termion::event::Key;
 
@@ -7,19 +7,19 @@ use crate::observe::events::Event;
 use crate::observe::traffic::Rates;
 use crate::util::error::Result;
 
-/// Number of events that are kept.
+/// Maximum number of events to keep.
 const EVENTS: usize = 100;
 
 pub struct Board {
-    /// Last status from the agent.
+    /// Most recent status received from the agent.
     pub status: Status,
-    /// Packets a second by this host's service device; `None` before the second reading.
+    /// Packet rates on this host's service interface, or `None` until two samples have been taken.
     pub rates: Option<Rates>,
-    /// The last events, the newest at the end.
+    /// Recent events, oldest first.
     pub events: Vec<Event>,
-    /// Reason why no newer status has come.
+    /// Error from the latest status request, if it failed.
     pub silence: Option<String>,
-    /// The host that commands are for.
+    /// Index of the selected host, to which commands apply.
     pub chosen: usize,
     pub mode: Mode,
     /// Result of the last command.
@@ -30,13 +30,13 @@ pub struct Board {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Mode {
     Watching,
-    /// A weight is being typed.
+    /// The user is typing a weight.
     Weighing(String),
-    /// A command waits for a confirmation.
+    /// A command is waiting for confirmation.
     Asking(String, CommandRequest),
 }
 
-/// Action that a key asks for.
+/// Action requested by a key press.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Choice {
     Quit,
@@ -72,7 +72,7 @@ impl Board {
         }
     }
 
-    /// Adds newer events; as many are kept as a screen may show.
+    /// Appends new events, keeping only as many as a screen can show.
     pub fn tell(&mut self, events: Vec<Event>) {
         self.events.extend(events);
         let surplus = self.events.len().saturating_sub(EVENTS);
@@ -83,7 +83,7 @@ impl Board {
         self.said = Some(text);
     }
 
-    /// The chosen host.
+    /// Returns the selected host.
     pub fn host(&self) -> Option<&Host> {
         self.status.hosts.get(self.chosen)
     }

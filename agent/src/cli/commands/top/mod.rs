@@ -1,7 +1,7 @@
-//! `onemac top`: the cluster live in the terminal, with keys for an operator's most frequent commands.
+//! `onemac top`: a live view of the cluster in the terminal, with keys for the most common operator commands.
 //!
-//! The screen never waits: a thread asks the agent, and another carries out each command. The effects of keys are in
-//! `board`, the text of the screen in `view`; neither knows a terminal.
+//! The UI thread never blocks on the agent: one thread polls the agent, and each command runs on its own thread. Key
+//! handling is in `board` and rendering is in `view`. Neither depends on a real terminal.
 
 mod board;
 mod view;
@@ -30,12 +30,12 @@ use crate::observe::events::Event;
 use crate::observe::traffic::{Rates, Traffic};
 use crate::util::error::{Failure, Result};
 
-/// Interval at which the agent is asked.
+/// Interval at which the agent is polled.
 const EVERY: Duration = Duration::from_millis(500);
-/// Time within which a new size of the terminal, or a signal, is noticed.
+/// Maximum delay before a terminal resize or a signal is noticed.
 const TURN: Duration = Duration::from_millis(200);
 
-/// Messages of the threads to the screen.
+/// Messages from the background threads to the UI thread.
 enum News {
     Key(Key),
     Status(Box<Result<Status>>, Option<Rates>),
@@ -44,12 +44,12 @@ enum News {
     Said(String),
 }
 
-/// Set by a signal that ends the program.
+/// Set when a termination signal is received.
 static ENDED: AtomicBool = AtomicBool::new(false);
 
-/// `onemac top`.
+/// Runs `onemac top`.
 pub fn top(run_dir: &Path) -> Result<()> {
-    // Asked first, so that a missing agent is reported in an ordinary line of text.
+    // Query the agent before taking over the terminal, so that a missing agent is reported as a normal error message.
     let first: Status = inspect::ask(run_dir, "/status")?;
     let dumb = std::env::var("TERM").is_ok_and(|term| term == "dumb") || std::env::var_os("TERM").is_none();
     if dumb || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
@@ -64,14 +64,14 @@ pub fn top(run_dir: &Path) -> Result<()> {
     let (tell, news) = mpsc::channel();
     watch(run_dir.to_owned(), tell.clone());
     read_keys(tell.clone());
-    // The message of a panic would be lost with the screen on which it is written.
+    // Save the panic message, which would otherwise disappear with the alternate screen.
     static PANIC: Mutex<String> = Mutex::new(String::new());
     panic::set_hook(Box::new(|panic| {
         if let Ok(mut said) = PANIC.lock() {
             *said = panic.to_string();
         }
     }));
-    // The terminal is restored when this returns, also after a panic.
+    // The terminal is restored when this returns, even after a panic.
     let shown = panic::catch_unwind(AssertUnwindSafe(|| show(&mut board, &news, &tell, run_dir)));
     match shown {
         Ok(shown) => shown.map_err(|e| failed!("cannot write to the terminal: {e}")),
@@ -82,7 +82,7 @@ pub fn top(run_dir: &Path) -> Result<()> {
     }
 }
 
-/// Handles signals, so that they too leave the terminal as it was.
+/// Installs signal handlers so that the terminal is also restored when a signal terminates the process.
 fn end_in_order() {
     extern "C" fn end(_: nix::libc::c_int) {
         ENDED.store(true, Ordering::Relaxed);
@@ -121,7 +121,7 @@ fn read_keys(tell: Sender<News>) {
                 return;
             }
         }
-        // No more keys can come.
+        // Standard input is closed, so exit.
         ENDED.store(true, Ordering::Relaxed);
     });
 }
@@ -130,7 +130,7 @@ fn show(board: &mut Board, news: &Receiver<News>, tell: &Sender<News>, run_dir: 
     let screen = io::stdout().into_raw_mode()?.into_alternate_screen()?;
     let mut terminal = Terminal::new(TermionBackend::new(screen))?;
     while !ENDED.load(Ordering::Relaxed) {
-        // `draw` reads the size of the terminal each time.
+        // `draw` re-reads the terminal size on every call.
         terminal.draw(|frame| view::draw(frame, board))?;
         let key = match news.recv_timeout(TURN) {
             Ok(News::Status(status, rates)) => {

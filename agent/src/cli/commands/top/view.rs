@@ -1,4 +1,4 @@
-//! Text of the screen: plain ASCII, and nothing is told by a colour alone.
+//! Renders the screen. The output is plain ASCII, and no information is conveyed by colour alone.
 
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout};
@@ -13,11 +13,11 @@ use crate::observe::conditions::host_state;
 use crate::observe::events::{Event, Level};
 use crate::observe::summary::troubles;
 
-/// The smallest screen that anything useful fits on.
+/// Minimum terminal size needed to show anything useful.
 const SMALLEST: (u16, u16) = (40, 8);
-/// Width from which events stand beside the warnings.
+/// Minimum terminal width at which events are shown next to the warnings.
 const WIDE: u16 = 130;
-/// The widest bar of a share.
+/// Maximum width of the bar that shows a host's share.
 const BAR: usize = 20;
 
 pub fn draw(frame: &mut Frame, board: &Board) {
@@ -26,7 +26,7 @@ pub fn draw(frame: &mut Frame, board: &Board) {
         return frame.render_widget(Paragraph::new("terminal too small; press q to quit"), area);
     }
     let status = &board.status;
-    // At least half of the screen is for warnings.
+    // Reserve at least half of the screen for warnings.
     let hosts = (status.hosts.len() as u16 + 1).min((area.height - 4) / 2);
     let [head, table, rest, foot] = Layout::vertical([
         Constraint::Length(3),
@@ -66,7 +66,7 @@ fn heading(board: &Board) -> Vec<Line<'static>> {
     lines
 }
 
-/// The hosts, as many as there is room for, the chosen one among them.
+/// Renders as many host rows as fit, scrolling to keep the selected host visible.
 fn rows(board: &Board, room: usize, width: u16) -> Vec<Line<'static>> {
     let status = &board.status;
     let name = status.hosts.iter().map(|host| host.name.len()).max().unwrap_or(0).clamp(4, 16);
@@ -97,14 +97,15 @@ fn rows(board: &Board, room: usize, width: u16) -> Vec<Line<'static>> {
     lines
 }
 
-/// The share of all slices of all services.
+/// Formats the host's share of the slices across all services.
 fn share(host: &Host, status: &Status) -> String {
     let part = status.share(host);
     let bar = "#".repeat((part * BAR as f64).round() as usize);
     format!("{:5.1} % {bar}", part * 100.0)
 }
 
-/// Returns the lines below the table: faults, the worst first, then moves, drained hosts and hosts that do not serve.
+/// Returns the lines below the table: faults (most severe first), then handovers, drained hosts and hosts that are not
+/// serving.
 fn details(board: &Board) -> Vec<Line<'static>> {
     let mut lines = vec![Line::default()];
     let bad = if board.colours { Style::new().fg(Color::Red) } else { Style::new() };
@@ -120,7 +121,7 @@ fn details(board: &Board) -> Vec<Line<'static>> {
     lines
 }
 
-/// The last events, the newest first.
+/// Renders recent events, newest first.
 fn events(board: &Board) -> Vec<Line<'static>> {
     let line = |event: &Event| {
         let mark = if event.level == Level::Warning { '!' } else { ' ' };

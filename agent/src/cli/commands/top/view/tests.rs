@@ -1,4 +1,4 @@
-//! The screen in the states that an operator meets.
+//! Tests of the rendered screen in the states that an operator is likely to see.
 
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
@@ -12,7 +12,7 @@ use crate::observe::events::{Events, Kind, News};
 use crate::observe::traffic::Rates;
 use crate::util::error::Failure;
 
-/// Three hosts as `ns1` sees them. `edit` changes the status to the state under test.
+/// Returns the status of a three-host cluster as seen by `ns1`. `edit` modifies it into the state under test.
 fn status(edit: impl FnOnce(&mut Value)) -> Status {
     let host = |name: &str, slices: u32| {
         json!({ "name": name, "state": "serving", "alive": true, "weight": 1, "heard_ms": 40,
@@ -41,7 +41,7 @@ fn screen(board: &Board, width: u16, height: u16) -> Vec<String> {
     (0..height).map(row).collect()
 }
 
-/// Returns the screen of 80 columns and 24 lines, and asserts that it has all these words.
+/// Renders an 80x24 screen, asserts that it contains all of `words`, and returns it.
 fn shows(board: &Board, words: &[&str]) -> String {
     let text = screen(board, 80, 24).join("\n");
     for word in words {
@@ -143,7 +143,7 @@ fn stale_status_is_kept_and_marked() {
 }
 
 #[test]
-fn the_chosen_host_is_always_seen() {
+fn selected_host_stays_visible() {
     let many = |s: &mut Value| {
         let first = s["hosts"][0].clone();
         let host = |n: usize| {
@@ -164,7 +164,7 @@ fn the_chosen_host_is_always_seen() {
 }
 
 #[test]
-fn a_wide_terminal_shows_events_too() {
+fn wide_terminal_shows_events() {
     let mut board = Board::new(status(|_| {}), false);
     let log = Events::new("ns-ams", "ns1");
     for n in 0..200 {
