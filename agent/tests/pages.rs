@@ -57,7 +57,7 @@ fn anchors(text: &str) -> BTreeSet<String> {
 
 #[test]
 fn links_resolve_in_the_repository_and_in_the_package() {
-    // Each asset: its folder in the project, its file name or pattern, and its folder in the package.
+    // Parse each asset into its source folder, its file name or pattern, and its destination folder in the package.
     let manifest = fs::read_to_string(root().join("agent/Cargo.toml")).unwrap();
     let assets: Vec<(PathBuf, String, String)> = manifest
         .lines()
@@ -102,7 +102,7 @@ fn links_resolve_in_the_repository_and_in_the_package() {
     assert!(found > 100, "{found}");
 }
 
-/// Covers paths in inline code and at the start of a command line.
+/// Checks paths that appear in inline code or at the start of a command line.
 #[test]
 fn mentioned_files_exist() {
     let mut found = 0;
@@ -135,7 +135,8 @@ fn documented_commands_parse() {
                 found += 1;
                 continue;
             };
-            // `--help` and `--version` count as errors that end with 0. In running text a command may go without its arguments.
+            // clap reports `--help` and `--version` as errors with exit code 0. In prose, a command may appear without
+            // its arguments.
             let short = matches!(
                 error.kind(),
                 ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand | ErrorKind::MissingRequiredArgument
@@ -149,7 +150,7 @@ fn documented_commands_parse() {
     assert!(found > 100, "{found}");
 }
 
-/// Other programs read these keys.
+/// External tools depend on these keys, so each one must be documented.
 #[test]
 fn status_keys_are_documented() {
     let source = fs::read_to_string(root().join("agent/src/control/messages.rs")).unwrap();
@@ -165,7 +166,7 @@ fn status_keys_are_documented() {
     assert!(found > 80, "{found}");
 }
 
-/// Files that the agent keeps in its run directory, and variables that it reads.
+/// The manual must list the files in the agent's run directory and the environment variables that the agent reads.
 #[test]
 fn files_and_variables_are_listed() {
     let page = fs::read_to_string(root().join("docs/reference/files.md")).unwrap();

@@ -33,7 +33,7 @@ fn binary_package_and_changelog_have_the_same_version() {
 
 /// The package installs every example at the path that the manual links to.
 #[test]
-fn the_package_has_every_example() {
+fn package_includes_every_example() {
     let manifest = read("agent/Cargo.toml");
     let packaged = |directory: &Path, extension: &str| {
         let directory = directory.display();

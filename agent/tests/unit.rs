@@ -1,11 +1,11 @@
-//! The shipped systemd units, as far as systemd-analyze can judge them without a running systemd. `test-env/booted` tries it on
-//! a machine that boots, stops and crashes.
+//! Checks the shipped systemd units with `systemd-analyze`, which needs no running systemd. `test-env/booted` tests
+//! them on a machine that boots, shuts down and crashes.
 
 #![allow(clippy::unwrap_used)] // clippy takes only functions marked #[test] for tests
 
 use std::process::Command;
 
-/// Lets systemd judge a copy of a unit, with this program instead of the installed one.
+/// Runs `systemd-analyze` on a copy of a unit that points to the binary under test instead of the installed one.
 fn analyze(shipped: &str, arguments: &[&str]) -> String {
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/systemd/");
     let text = std::fs::read_to_string(format!("{directory}{shipped}")).unwrap();
@@ -22,18 +22,18 @@ fn analyze(shipped: &str, arguments: &[&str]) -> String {
 
 #[test]
 #[ignore = "needs systemd-analyze"]
-fn systemd_takes_every_line_of_them() {
+fn units_pass_systemd_analyze_verify() {
     for shipped in
         ["onemac.service", "onemac@.service", "onemac-realserver@.service", "onemac-boot-timeout.service"]
     {
-        // systemd also reports faults of the machine's other units.
+        // systemd also reports problems in unrelated units on this machine, so only look for ours.
         let said = analyze(shipped, &["verify", "--man=no"]);
         assert!(!said.contains("onemac"), "{shipped}: {said}");
     }
 }
 
 #[test]
-fn the_template_differs_by_its_instance_alone() {
+fn template_unit_differs_only_in_instance_name() {
     let settings = |text: &'static str| {
         let lines = text.lines().filter(|line| !line.starts_with('#') && !line.starts_with("Description="));
         lines.collect::<Vec<_>>().join("\n")
@@ -46,14 +46,15 @@ fn the_template_differs_by_its_instance_alone() {
     assert_eq!(template, settings(include_str!("../../examples/systemd/onemac.service")));
 }
 
-/// Exposure of the system to a compromised agent: 10 is everything, 3.0 the allowed maximum.
+/// The exposure score rates how much of the system a compromised agent could access. 10 is the worst, and we allow at
+/// most 3.0.
 #[test]
 #[ignore = "needs systemd-analyze"]
-fn its_exposure_is_small() {
+fn unit_has_low_exposure_score() {
     analyze("onemac.service", &["security", "--no-pager", "--offline=true", "--threshold=30"]);
 }
 
-/// `test-env/booted` runs such checks under the unit.
+/// `test-env/booted` runs real exec checks under this unit.
 #[test]
 fn exec_checks_can_see_and_signal_other_processes() {
     let settings =

@@ -78,7 +78,7 @@ pub fn checkpoint(data: &[u8]) {
     (0..30).for_each(|_| drop(host.wait(TICK)));
 }
 
-/// Reads `data` as a recording, up to the first invalid entry.
+/// Parses `data` as a recording, up to the first invalid entry.
 pub fn recording(data: &[u8]) {
     let mut file =
         fs::File::from(memfd_create("recording", MFdFlags::MFD_CLOEXEC).expect("memfd_create works"));
@@ -88,7 +88,8 @@ pub fn recording(data: &[u8]) {
     entries.map_while(Result::ok).for_each(drop);
 }
 
-/// Writes valid inputs to the directory in `ONEMAC_FUZZ_SEEDS`, if that is set. Generated seeds follow format changes.
+/// Writes valid inputs to the directory in `ONEMAC_FUZZ_SEEDS`, if that is set. The seeds are generated so that they
+/// stay valid when a format changes.
 fn write_seeds(seeds: impl FnOnce() -> Vec<Vec<u8>>) {
     let Some(dir) = std::env::var_os("ONEMAC_FUZZ_SEEDS") else { return };
     for (number, seed) in seeds().iter().enumerate() {

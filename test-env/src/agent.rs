@@ -1,4 +1,4 @@
-//! Finds the program under test.
+//! Locates the binary under test.
 
 use std::path::{Path, PathBuf};
 
@@ -6,10 +6,11 @@ use anyhow::{Context, Result, ensure};
 
 use crate::process::Process;
 
-/// Path of the program under test: `$ONEMAC_BIN`, else `onemac` in the build directory that this program came from.
+/// Returns the path of the binary under test: `$ONEMAC_BIN` if it is set, otherwise `onemac` in the build directory of
+/// the current executable.
 ///
 /// # Errors
-/// When there is no such program.
+/// Returns an error if the binary does not exist.
 pub fn binary() -> Result<PathBuf> {
     let path = match std::env::var_os("ONEMAC_BIN") {
         Some(path) => PathBuf::from(path),
@@ -23,18 +24,19 @@ pub fn binary() -> Result<PathBuf> {
     Ok(path.canonicalize()?)
 }
 
-/// `target/debug/deps/test-1234` and `target/debug/onemac-lab` both give `target/debug/onemac`.
+/// Returns the path of `onemac` in the same build directory. For example, `target/debug/deps/test-1234` and
+/// `target/debug/onemac-lab` both map to `target/debug/onemac`.
 fn beside(program: &Path) -> Option<PathBuf> {
     let dir = program.parent()?;
     let dir = if dir.ends_with("deps") { dir.parent()? } else { dir };
     Some(dir.join("onemac"))
 }
 
-/// One running agent.
+/// A running agent process.
 #[derive(Debug)]
 pub(crate) struct Agent {
     pub process: Process,
-    /// Stopped by SIGSTOP: the process exists, but does not run.
+    /// Whether the process has been suspended with SIGSTOP.
     pub paused: bool,
 }
 

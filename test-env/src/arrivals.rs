@@ -1,22 +1,22 @@
-//! Counts the packets that get past a host's rules: IP packets for the shared addresses, behind the project's own chains and
-//! before all others.
+//! Counts the IP packets for the VIPs that pass a host's rules. They are counted after onemac's own chains and before
+//! all other chains.
 
 use anyhow::{Context, Result};
 
 use crate::netns::Netns;
 use crate::topology::addr;
 
-/// The counters of one host. They stay as long as the host.
+/// Packet counters on one host. They remain installed for the lifetime of the host.
 #[derive(Debug)]
 pub struct Arrivals {
     netns: Netns,
 }
 
 impl Arrivals {
-    /// Counts the packets that arrive on a device from now on.
+    /// Starts counting the packets that arrive on an interface.
     ///
     /// # Errors
-    /// When the rules cannot be loaded.
+    /// Returns an error if the rules cannot be loaded.
     pub fn start(netns: &Netns, device: &str) -> Result<Self> {
         let chain = |name: &str, priority: i32| {
             format!(
@@ -27,24 +27,24 @@ impl Arrivals {
                 addr::VIP6
             )
         };
-        // The project's chains are at -300; conntrack at -200.
+        // onemac's chains have priority -300, and conntrack has priority -200.
         let text = format!("table inet arrivals {{\n{}{}}}\n", chain("came", -310), chain("passed", -290));
         netns.run("nft", &[&text])?;
         Ok(Self { netns: netns.clone() })
     }
 
-    /// Number of packets that got through the device's own rules.
+    /// Returns the number of packets that passed the interface's ingress rules.
     ///
     /// # Errors
-    /// When the counters cannot be read.
+    /// Returns an error if the counters cannot be read.
     pub fn came(&self) -> Result<u64> {
         self.count("came")
     }
 
-    /// Number of packets that also got past the rules behind the devices.
+    /// Returns the number of packets that also passed onemac's prerouting rules.
     ///
     /// # Errors
-    /// When the counters cannot be read.
+    /// Returns an error if the counters cannot be read.
     pub fn passed(&self) -> Result<u64> {
         self.count("passed")
     }

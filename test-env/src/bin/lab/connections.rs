@@ -1,5 +1,5 @@
-//! Connections during an operator's moves and a host's death, and queries during the same moves: with the full numbers, as
-//! tables.
+//! Full-scale benchmark of TCP connections during maintenance operations and a host failure, and of DNS queries during
+//! the same operations. The results are printed as tables.
 //!
 //! Run it with `test-env/bench/connections`.
 
@@ -23,13 +23,13 @@ pub struct Options {
     /// Number of long-lived connections.
     #[arg(long, value_name = "N", default_value_t = 2000, default_value_if("quick", "true", "300"))]
     connections: usize,
-    /// New connections a second.
+    /// New connections per second.
     #[arg(long, value_name = "N", default_value_t = 100)]
     newcomers: u32,
     /// Number of operations (drain, resume, reload and so on).
     #[arg(long, value_name = "N", default_value_t = 40, default_value_if("quick", "true", "10"))]
     moves: usize,
-    /// Queries a second.
+    /// Queries per second.
     #[arg(long, value_name = "N", default_value_t = 10_000, default_value_if("quick", "true", "2000"))]
     queries: u32,
     /// Number of hosts.
@@ -38,7 +38,7 @@ pub struct Options {
     /// Random seed for operations and clients.
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
-    /// Milliseconds between two bytes of a connection.
+    /// Interval between bytes sent on each connection, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 100)]
     every: u64,
     /// Kinds of operations (default: all).
@@ -47,7 +47,7 @@ pub struct Options {
     /// Run only this part (default: moves, death and dns).
     #[arg(long, value_parser = ["moves", "death", "dns", "cost"])]
     only: Option<String>,
-    /// Use 300 connections, 10 operations and 2,000 queries a second.
+    /// Use 300 connections, 10 operations and 2,000 queries per second.
     #[arg(long)]
     quick: bool,
     /// Print the operations and exit.
@@ -91,10 +91,10 @@ pub fn run(options: Options) -> Result<ExitCode> {
         missed.extend(moves(&options, &script)?);
     }
     if options.does("death") {
-        // Then once more, when other hosts have connections of the dead host's slices.
+        // The second run covers the case where other hosts hold connections in the failed host's slices.
         let drained = [Move::Drain(3), Move::Drain(1), Move::Resume(3)];
         for (before, when) in [(&[][..], ""), (&drained, " whose slices have connections on other hosts")] {
-            // The same number of connections in all.
+            // Keep the total number of connections the same in both runs.
             let crowds = 1 + before.len();
             let traffic = Traffic { load: options.load(options.connections / crowds), ..options.traffic() };
             let death = trial::death(&Plan::hosts(options.hosts), before, traffic)?;
@@ -127,7 +127,7 @@ fn moves(options: &Options, script: &Script) -> Result<Vec<String>> {
     Ok(missed)
 }
 
-/// Queries sent and lost by kind of move.
+/// Reports the number of queries sent and lost for each kind of operation.
 fn queries(options: &Options, script: &Script) -> Result<Vec<String>> {
     say!("\n{} queries per second during {} operations", options.queries, script.moves.len());
     let mut by_kind: BTreeMap<Kind, (u32, u64, u64)> = BTreeMap::new();
@@ -153,7 +153,7 @@ fn queries(options: &Options, script: &Script) -> Result<Vec<String>> {
     Ok(missed)
 }
 
-/// Processor time of the measuring programs, without any move.
+/// Measures the CPU time that the load generators use while no operation is running.
 fn cost(options: &Options) -> Result<()> {
     const SPAN: Duration = Duration::from_secs(10);
     let lab = Lab::build(&Plan::hosts(options.hosts))?;
@@ -188,7 +188,7 @@ fn cost(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Processor time of this process's threads by name (proc(5), schedstat: nanoseconds).
+/// Returns the CPU time of this process's threads, by thread name. `schedstat` reports nanoseconds, see proc(5).
 fn by_thread() -> Result<BTreeMap<String, Duration>> {
     let mut times = BTreeMap::new();
     for task in fs::read_dir("/proc/self/task")? {
@@ -215,12 +215,12 @@ fn ran(task: &std::path::Path) -> Result<Duration> {
     Ok(Duration::from_nanos(nanos.parse()?))
 }
 
-/// Time that the machine's processors did not idle (proc(5), stat: ticks of 10 ms).
+/// Returns the total non-idle time of all CPUs. `/proc/stat` counts ticks of 10 ms, see proc(5).
 fn busy() -> Result<Duration> {
     let text = fs::read_to_string("/proc/stat")?;
     let line = text.lines().next().context("/proc/stat is empty")?;
     let ticks: Vec<u64> = line.split_whitespace().skip(1).filter_map(|word| word.parse().ok()).collect();
-    // user, nice, system, idle, iowait, irq, softirq, steal
+    // The columns are user, nice, system, idle, iowait, irq, softirq and steal.
     let busy: u64 = ticks.iter().take(8).sum::<u64>() - ticks.iter().skip(3).take(2).sum::<u64>();
     Ok(Duration::from_millis(10 * busy))
 }

@@ -1,6 +1,7 @@
-//! Many agents on one machine with every processor busy: with the default timing, no living host may be taken for dead.
+//! Runs many agents on one machine while every CPU is busy. With the default timing, no live host may be declared down.
 //!
-//! With `--idle` nothing else runs: this measures the cost of idle agents, and the time until all agree after a common start.
+//! With `--idle`, there is no other load. That mode measures the overhead of idle agents and the time they take to
+//! converge after starting together.
 //!
 //! Run it with `test-env/bench/crowd`.
 
@@ -16,9 +17,10 @@ use onemac_test_env::{Host, Lab, Plan};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
-/// Number of programs that only burn time, at the ordinary priority.
+/// Number of busy-loop processes, which run at normal priority.
 const BUSY: usize = 4;
-/// Some clients, so that a wrong owner would be seen; the agents are measured.
+/// A light client load, just enough to detect a slice with the wrong owner. The benchmark measures the agents, not the
+/// clients.
 const LOAD: Load = Load { v4: 25, v6: 25, every: Duration::from_millis(100) };
 
 #[derive(Serialize)]
@@ -26,19 +28,20 @@ struct Figures {
     hosts: u8,
     seconds: u64,
     busy_loops: usize,
-    /// Counts over all logs: this and the next two.
+    /// This field and the next two are totals over the logs of all hosts.
     false_deaths: usize,
     leases_lapsed: usize,
     stalls: usize,
-    /// Processor time of one agent, of one processor, on average and at most.
+    /// Mean and maximum CPU usage of an agent, as a percentage of one CPU.
     agent_cpu_percent: f64,
     agent_cpu_percent_max: f64,
-    /// Time for which an agent was ready and waited for a processor, as a share of all time, on average.
+    /// Mean percentage of time that an agent was runnable but waiting for a CPU.
     agent_waits_percent: f64,
     lost: usize,
     answered_twice: usize,
     longest_silence_ms: u128,
-    /// Longest time for which not even the most urgent thread ran: other guests on the same hardware.
+    /// Longest period in which even the highest-priority thread did not run. Such stalls are caused by other guests on
+    /// the same hardware.
     machine_stood_still_ms: u128,
 }
 
@@ -125,32 +128,32 @@ pub fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-/// Cost of idle agents.
+/// Resource usage of idle agents.
 #[derive(Serialize)]
 struct Idle {
     hosts: u8,
     gossip_apart: bool,
     seconds: u64,
-    /// Time from the start of the first agent until all agree and every slice has its owner.
+    /// Time from the start of the first agent until the cluster has converged and every slice has an owner.
     agreed_s: f64,
-    /// Traffic of one host, whole frames on all its devices, on average.
+    /// Mean traffic per host, counting whole frames on all of its interfaces.
     out_kib_s: f64,
     out_frames_s: f64,
     in_kib_s: f64,
     in_frames_s: f64,
-    /// Processor time of one agent, on average and at most.
+    /// Mean and maximum CPU usage of an agent.
     agent_cpu_percent: f64,
     agent_cpu_percent_max: f64,
-    /// Number of programs that ran or wanted to on the whole machine, on average over the last minute.
+    /// The machine's one-minute load average.
     load: String,
 }
 
-/// The hosts' second card.
+/// The second interface of each host.
 const GOSSIP_DEVICE: &str = "eth1";
 
-/// Time limit until all hosts agree.
+/// Timeout for the cluster to converge.
 const AGREED: Duration = Duration::from_secs(300);
-/// Time after which the effects of a start are over.
+/// Time to wait for the effects of startup to subside.
 const CALM: Duration = Duration::from_secs(5);
 
 fn rest(hosts: u8, span: Duration, apart: bool, lease: Option<&str>) -> Result<Idle> {
@@ -193,7 +196,7 @@ fn rest(hosts: u8, span: Duration, apart: bool, lease: Option<&str>) -> Result<I
     })
 }
 
-/// Traffic of a host so far: bytes and frames out, bytes and frames in.
+/// Returns a host's traffic counters: bytes sent, frames sent, bytes received and frames received.
 fn traffic(host: &Host, apart: bool) -> Result<[u64; 4]> {
     let mut sum = [0; 4];
     let devices: &[&str] = if apart { &["eth0", GOSSIP_DEVICE] } else { &["eth0"] };
@@ -217,7 +220,7 @@ fn measure(hosts: u8, span: Duration, verbose: bool) -> Result<Figures> {
         Ok(clients.all_answered_since(started))
     })?;
 
-    // Lines logged so far belong to the start.
+    // Skip the lines that were logged during startup.
     let logged = lab.hosts().iter().map(log_length).collect::<Result<Vec<_>>>()?;
     let before = lab.hosts().iter().map(Usage::of_agent).collect::<Result<Vec<_>>>()?;
     let from = Instant::now();

@@ -1,5 +1,4 @@
-//! Costs of the death of one of two directors: connections that break, and the time without an answer. The same is measured with
-//! keepalived.
+//! Measures the broken connections and the outage time when one of two directors fails, for both onemac and keepalived.
 //!
 //! Run it with `test-env/bench/failover`.
 
@@ -16,25 +15,27 @@ use onemac_testkit::{progress, say};
 use serde::Serialize;
 
 const SERVERS: u8 = 3;
-/// With changes, the definition has one more server, which dies; the one after that is added.
+/// With `--changes`, the configuration has this additional server, which fails during the run. The server with the next
+/// number is added at runtime.
 const DYING: u8 = SERVERS + 1;
 /// The ports of [`numbered`] and of [`EchoServer`].
 const PORTS: [(&str, u16); 2] = [("udp", 7007), ("tcp", 7008)];
-/// Each client asks every 10 ms: an outage is measured to within that.
+/// Each client sends a query every 10 ms, which is the resolution of the outage measurement.
 const ASKING: numbered::Load = numbered::Load { v4: 50, v6: 0, every: Duration::from_millis(10) };
-/// Factor for the time between two questions on an emulated machine, which is slower.
+/// Multiplier for the query interval on an emulated machine, which is slower.
 const PACE: u32 = 10;
-/// Time in which IPVS tells other directors of connections.
+/// Time that IPVS needs to synchronise connections to the other directors.
 const TOLD: Duration = Duration::from_secs(5);
-/// Time between changes of servers, and from the last one to the cut.
+/// Delay between real server changes, and between the last change and the power cut.
 const BETWEEN: Duration = Duration::from_millis(300);
-/// Shortest time without an answer that counts as noticed.
+/// Shortest gap between replies that counts as an outage for a client.
 const NOTICED: Duration = Duration::from_millis(100);
-/// A client's kernel sends again after 200 ms, 400, 800 and so on: a connection that lives has its answer within this time.
+/// A connection that survives gets its reply within this time. The client's kernel retransmits after 200 ms, 400 ms,
+/// 800 ms and so on.
 const LIVES: Duration = Duration::from_secs(30);
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Part of the kernel that forwards.
+/// The kernel subsystem that forwards packets.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Engine {
     /// nftables
@@ -43,12 +44,12 @@ enum Engine {
     Ipvs,
 }
 
-/// Programs that keep the service alive.
+/// The high-availability software that runs on the directors.
 #[derive(Clone, Copy)]
 enum Directors {
-    /// Both directors work, with this heartbeat and lease, scheduler and synchronisation.
+    /// Both directors are active, with the given heartbeat, lease, scheduler and connection synchronisation.
     Onemac { heartbeat: u32, lease: u32, scheduler: &'static str, sync: bool },
-    /// One director works, and advertises itself at this interval in milliseconds.
+    /// One director is active and sends VRRP advertisements at this interval, in milliseconds.
     Keepalived(u32),
 }
 
@@ -92,21 +93,22 @@ struct Figures {
     way: &'static str,
     directors: String,
     connections: usize,
-    /// The figures of each cut, of which the printed ones are the worst and the medians.
+    /// Results of each power cut. The printed table shows their medians and worst values.
     cuts: Vec<Cut>,
 }
 
 #[derive(Serialize)]
 struct Cut {
-    /// Connections that broke, or still had no answer after [`LIVES`], without those of a dead server.
+    /// Number of connections that broke or still had no reply after [`LIVES`], excluding those to the failed real
+    /// server.
     lost: usize,
-    /// Connections of the server that has died.
+    /// Number of connections to the failed real server.
     of_dead_server: usize,
-    /// Clients that had no answer for longer than [`NOTICED`].
+    /// Number of clients that got no reply for longer than [`NOTICED`].
     noticed: usize,
-    /// Longest time without an answer of any client that sends new queries all the time.
+    /// Longest gap between replies for any client that continuously sends new queries.
     outage_ms: u128,
-    /// Longest time without an answer of any connection, which waits for its kernel to send again.
+    /// Longest gap between replies on any TCP connection, including the wait for a retransmission.
     waited_ms: u128,
 }
 
@@ -138,7 +140,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// Number of servers in the definition.
+    /// Returns the number of real servers in the configuration.
     fn defined(&self) -> u8 {
         if self.changes { DYING } else { SERVERS }
     }
@@ -234,7 +236,7 @@ impl Figures {
     }
 }
 
-/// Measures one power cut, in a lab of its own: both directors are as new.
+/// Measures one power cut. Each cut uses a new lab, so both directors start from a clean state.
 fn cut(options: &Options, way: Way, directors: Directors) -> Result<Cut> {
     let (engine, connections) = (options.engine, options.connections);
     let lab = Lab::build(&plan(engine, way, directors, options.defined()))?;
@@ -287,7 +289,7 @@ fn cut(options: &Options, way: Way, directors: Directors) -> Result<Cut> {
         |since| lab.wait_until("every client is served", PATIENCE, || Ok(asking.all_answered_since(since)));
     served(Instant::now())?;
     if matches!(directors, Directors::Onemac { .. }) {
-        // On a busy machine one of them may have given up its slices meanwhile.
+        // On a busy machine, a director may have released its slices in the meantime.
         lab.wait_settled()?;
     }
     let _ = crowd.take_longest_gap();
@@ -297,11 +299,11 @@ fn cut(options: &Options, way: Way, directors: Directors) -> Result<Cut> {
     }
     let cut = Instant::now();
     lab.host(1).power_off()?;
-    // Not before the host counts as dead: until then the clients may not have noticed.
+    // Wait before checking, because the clients may not have noticed the failure until the host counts as down.
     sleep(NOTICED);
     served(Instant::now())?;
     let healed = Instant::now();
-    // A connection that does not live by then is reported as stalled.
+    // A connection that has not recovered by the deadline is reported as stalled.
     let _ = poll_until(2 * LIVES, || {
         Ok(crowd.connections().iter().all(|one| one.ended.is_some() || one.waits < NOTICED))
     });
@@ -320,7 +322,7 @@ fn cut(options: &Options, way: Way, directors: Directors) -> Result<Cut> {
     })
 }
 
-/// Changes the servers of the connections that last, by either director; then a server loses its cable.
+/// Changes the real servers of the long-lived connections through both directors, then disconnects one server.
 fn change(lab: &Lab, servers: &[RealServer]) -> Result<()> {
     let changes =
         [(1, "weight", 0, Some("5")), (2, "drain", 1, None), (2, "add", 4, None), (1, "remove", 2, None)];

@@ -1,4 +1,4 @@
-//! Costs for an agent of datagrams and frames that anybody can send to it.
+//! Measures the load that unauthenticated datagrams and frames put on an agent.
 //!
 //! Run it with `test-env/bench/flood`.
 
@@ -69,7 +69,7 @@ pub fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-/// Number of datagrams for which the gossip socket's buffer had no room.
+/// Returns the number of datagrams dropped because the gossip socket's buffer was full.
 fn drops(host: &Host) -> Result<u64> {
     let table = host.netns().run("cat", &["/proc/net/udp"])?;
     let gossip = table.lines().find(|line| line.contains(":1F0A ")).context("no gossip socket")?;

@@ -1,5 +1,6 @@
-//! Costs of forwarding a packet: by its MAC address alone, and by translating it. One agent with its own rules, real servers and
-//! open connections; the frames are made. Then whole requests, beside a straight connection and rules by hand.
+//! Measures the cost of forwarding a packet, both by rewriting only its MAC address and by NAT. The setup has one agent
+//! with its own ruleset, real servers and open connections, and the frames are synthetic. It also measures complete
+//! requests, and compares them with a connection that bypasses the director and with hand-written rules.
 //!
 //! Run it with `test-env/bench/forward`.
 
@@ -16,12 +17,12 @@ use onemac_testkit::{progress, say};
 
 const CLIENTS: u16 = 64;
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Goal for the ratio of the costs of `direct` to those of `nat`.
+/// Target for the cost of `direct` relative to `nat`.
 const GOAL: f64 = 0.7;
-/// Port of the service with each method.
+/// Service port for each forwarding method.
 const DIRECT: u16 = 5300;
 const NAT: u16 = 5301;
-/// Address of the director whose rules are written by hand.
+/// Address of the director that uses hand-written rules.
 const BY_HAND: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 60);
 
 /// Measures the cost of forwarding a packet with the `direct` and `nat` methods, and the request rate through each.
@@ -48,14 +49,14 @@ pub fn run(options: Options) -> Result<()> {
     packets(&options)
 }
 
-/// Requests a second by each way, as a part of those by a straight connection.
+/// Measures the request rate of each forwarding method, relative to a connection that bypasses the director.
 fn requests(options: &Options) -> Result<()> {
     let lab = Lab::build(&plan("method: nat, snat: true", "192.0.2.151", ""))?;
     let (server, by_hand) = (RealServer::start(&lab, 1)?, RealServer::start(&lab, 2)?);
     server.hold_vips()?;
     server.netns().ip(&format!("addr add {BY_HAND}/32 dev lo"))?;
     forward_by_hand(&by_hand, &server)?;
-    // A switch copies flooded frames at no cost to anybody; this one would charge the thread for each.
+    // A hardware switch floods frames for free, but this bridge would charge each copy to the sending thread.
     for port in ["lan", "s1", "s2"] {
         lab.switch().netns().ip(&format!("link set {port} type bridge_slave flood off"))?;
     }
@@ -83,7 +84,8 @@ fn requests(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Makes a machine a director with the fewest rules that forward: one server, no slices, no lease, and with `direct` no memory.
+/// Turns a machine into a director with a minimal ruleset: one server, no slices, no lease, and no connection tracking
+/// for `direct`.
 fn forward_by_hand(director: &RealServer, server: &RealServer) -> Result<()> {
     let (own, mac, to) = (director.mac(), server.mac(), server.v4());
     let rules = format!(
@@ -101,7 +103,7 @@ fn forward_by_hand(director: &RealServer, server: &RealServer) -> Result<()> {
     director.netns().run("nft", &[&rules]).map(drop)
 }
 
-/// Costs of single packets by each method.
+/// Measures the per-packet cost of each forwarding method.
 fn packets(options: &Options) -> Result<()> {
     let gateway = "method: nat, gateway: { address: 10.77.0.254, interface: eth1 }";
     let lab = Lab::build(&plan(gateway, "10.77.0.152", "check: { type: tcp },"))?;
@@ -111,7 +113,7 @@ fn packets(options: &Options) -> Result<()> {
     let _nat = Server::start(servers[1].netns(), "s2", &[servers[1].v4()], NAT)?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    // The segments that are made do not have the sequence numbers of the real ones.
+    // The synthetic segments do not have the sequence numbers of the real connections.
     lab.host(1).netns().sysctl(&[("net.netfilter.nf_conntrack_tcp_be_liberal", "1")])?;
     let connections = [DIRECT, NAT].map(|port| connected(&lab, port));
     let [direct, nat] = connections;
@@ -156,7 +158,8 @@ fn tell(kinds: &[Kind; 5], quick: bool) -> Result<()> {
     Ok(())
 }
 
-/// One director with a service of each method; `nat` has the keys of the second, and `behind` is its server.
+/// Returns a plan with one director and one service per method. `nat` holds the config keys of the NAT service, and
+/// `behind` is the address of its real server.
 fn plan(nat: &str, behind: &str, check: &str) -> Plan {
     let mut plan = Plan { gossip_network: true, ..Plan::hosts(1).lease("2s") };
     plan.definition.vips = vec![addr::VIP4.into()];
@@ -174,7 +177,7 @@ fn plan(nat: &str, behind: &str, check: &str) -> Plan {
     plan
 }
 
-/// Opens a connection for each client, which the rules know from its first packet on.
+/// Opens one connection per client, so that the rules track each connection from its first packet.
 fn connected(lab: &Lab, port: u16) -> Result<Vec<TcpStream>> {
     let vip = SocketAddr::new(addr::VIP4.into(), port);
     let mut all = Vec::new();
@@ -203,7 +206,8 @@ fn datagrams(port: u16) -> Vec<Vec<u8>> {
     client_v4(CLIENTS).into_iter().map(datagram).collect()
 }
 
-/// Drops the host's packets for a real server where the cable ends. The agent's checks go on.
+/// Returns sinks that drop the packets forwarded to each real server at the host's switch port. The agent's health
+/// checks still get through.
 fn ends(servers: &[RealServer; 2]) -> [End; 2] {
     let end = |name: &str, port: &str, server: &RealServer| End {
         name: name.into(),

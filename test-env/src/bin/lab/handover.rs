@@ -1,5 +1,5 @@
-//! Duration of a planned move: hosts leave in order and return, again and again, under steady numbered queries; and, with
-//! `--faults`, the longest silence of a client in each fault.
+//! Measures how long a planned handover takes. Hosts repeatedly leave gracefully and rejoin under a steady load of
+//! numbered queries. With `--faults`, it measures the longest client outage for each fault instead.
 //!
 //! Run it with `test-env/bench/handover`.
 
@@ -14,13 +14,13 @@ use onemac_test_env::{Lab, Plan};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
-/// Hosts of the cluster.
+/// Number of hosts in the cluster.
 const HOSTS: u8 = 4;
-/// Few clients that ask often: a gap is measured to within these five milliseconds.
+/// A few clients with a short query interval, so that gaps are measured with a resolution of 5 ms.
 const LOAD: Load = Load { v4: 32, v6: 32, every: Duration::from_millis(5) };
-/// Undisturbed time before and after a move.
+/// Quiet period before and after each handover.
 const CALM: Duration = Duration::from_millis(400);
-/// Goals for the longest silence of any client: median of the moves, and worst of them.
+/// Targets for the longest outage of any client: the median and the worst case over all handovers.
 const GOAL_MEDIAN_MS: f64 = 20.0;
 const GOAL_WORST_MS: f64 = 60.0;
 
@@ -28,11 +28,12 @@ const GOAL_WORST_MS: f64 = 60.0;
 struct Figures {
     /// `leave` or `join`.
     moved: &'static str,
-    /// The longest silence of any client in each move, sorted.
+    /// The longest outage of any client in each handover, sorted.
     silence_ms: Vec<f64>,
     median_ms: f64,
     worst_ms: f64,
-    /// Longest silence in an equal time without a move: the share of the clients and the machine.
+    /// Baseline: the longest gap during an equally long period without a handover. It shows how much the clients and
+    /// the machine contribute.
     calm_ms: f64,
     lost: usize,
     answered_twice: usize,
@@ -94,13 +95,13 @@ pub fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-/// Makes one host after another leave and return; each move is measured by itself.
+/// Makes each host in turn leave and rejoin, and measures every handover separately.
 fn measure(runs: usize, verbose: bool) -> Result<[Figures; 2]> {
     let lab = Lab::build(&Plan::hosts(HOSTS))?;
     lab.start_responders()?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    // The first packets are slow, since the machines still look for their neighbours.
+    // Warm up first, because neighbour resolution delays the first packets.
     let warm = Clients::start(lab.clients(), LOAD)?;
     sleep(CALM * 5);
     warm.stop()?;
@@ -110,7 +111,7 @@ fn measure(runs: usize, verbose: bool) -> Result<[Figures; 2]> {
         progress::part("move", run + 1, runs);
         let number = 1 + run % usize::from(HOSTS);
         let host = lab.host(number);
-        // Each move falls at another moment of the heartbeat.
+        // Start each handover at a different phase of the heartbeat interval.
         sleep(Duration::from_millis(13 * run as u64 % 100));
         leaves.watch(&lab, verbose, |_| {
             let status = host.stop_agent()?;
@@ -151,7 +152,8 @@ impl Moves {
         sleep(CALM);
         let ended = Instant::now();
         let results = clients.stop()?;
-        // Only now: the programs that ask for the hosts' states would disturb the clients.
+        // Do this only after the measurement, because the processes that query the hosts' status would disturb the
+        // clients.
         lab.wait_settled()?;
         let silence = results.longest_silence(moved, ended).context("no clients")?;
         let undisturbed = results.longest_silence(calm, moved).context("no clients")?;

@@ -1,4 +1,5 @@
-//! Time until the last client of a dead host is served again: power cuts in a row, for two timings.
+//! Measures the time until the last client of a failed host is served again, over a series of power cuts and for two
+//! timing configurations.
 //!
 //! Run it with `test-env/bench/healing`.
 
@@ -11,11 +12,11 @@ use onemac_test_env::{Lab, Plan};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
-/// Clients of each family, and the time between two queries of a client.
+/// Number of clients per address family, and the interval between a client's queries.
 const CLIENTS: u16 = 100;
 const EVERY: Duration = Duration::from_millis(50);
 
-/// A timing, and the goal for its median healing.
+/// A timing configuration and the target for its median failover time.
 struct Timing {
     heartbeat_ms: u32,
     lease_ms: u32,
@@ -32,7 +33,7 @@ struct Figures {
     heartbeat_ms: u32,
     lease_ms: u32,
     goal_ms: u128,
-    /// Times from each cut until the last client was served again, sorted.
+    /// Time from each power cut until the last client was served again, sorted.
     healing_ms: Vec<u128>,
     median_ms: u128,
     answered_twice: usize,
@@ -85,7 +86,7 @@ pub fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-/// Cuts the power of one host after another, each time once all hosts serve again.
+/// Cuts the power of each host in turn, waiting for all hosts to serve again between cuts.
 fn measure(timing: &Timing, runs: usize, second: bool) -> Result<Figures> {
     let hosts = if second { 3 } else { 4 };
     let mut plan = Plan::hosts(hosts);
@@ -102,7 +103,7 @@ fn measure(timing: &Timing, runs: usize, second: bool) -> Result<Figures> {
             lab.wait_settled()?;
         }
         let watch = prober.watch(EVERY)?;
-        // Each cut falls at another moment of the heartbeat.
+        // Cut the power at a different phase of the heartbeat interval in each run.
         std::thread::sleep(EVERY * 6 + Duration::from_millis(7 * run as u64));
         let cut = Instant::now();
         victim.power_off()?;

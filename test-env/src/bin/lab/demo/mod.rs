@@ -12,7 +12,7 @@ use anyhow::Result;
 use clap::Args;
 use onemac_testkit::{progress, say};
 
-/// The label of the demo's lab: its namespaces are `om-demo-h1`, `om-demo-client`, ….
+/// Label of the demo's lab. Its namespaces are named `om-demo-h1`, `om-demo-client` and so on.
 const LABEL: &str = "demo";
 
 /// Runs four DNS servers behind one virtual IP, cuts the power of one, and shows the failover and the recovery.

@@ -1,4 +1,4 @@
-//! Output for a person.
+//! Human-readable output of the demo.
 
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use onemac_test_env::dns::Log;
 use onemac_testkit::say;
 use serde::Serialize;
 
-/// One promise and whether it was kept.
+/// The result of checking one invariant.
 #[derive(Clone, Debug, Serialize)]
 pub struct Promise {
     pub promise: String,
@@ -17,7 +17,7 @@ pub struct Promise {
     pub seen: String,
 }
 
-/// Standard output, silent if only figures are wanted.
+/// Writes to standard output, unless only the JSON results were requested.
 pub struct Output {
     silent: bool,
     colours: bool,
@@ -41,7 +41,7 @@ impl Output {
     fn line(&self, text: &str) {
         if !self.silent {
             say!("{text}");
-            // If the reader has gone away, the lab must still be removed.
+            // Ignore the error: the lab must be removed even if the reader has closed the pipe.
             let _ = std::io::stdout().flush();
         }
     }
@@ -54,7 +54,7 @@ impl Output {
         self.line(&format!("  {text}"));
     }
 
-    /// A figure at the right end of its line.
+    /// Prints a label and a right-aligned value.
     pub fn figure(&self, what: &str, value: &str) {
         self.line(&format!("  {what:<66}{value:>14}"));
     }
@@ -83,7 +83,7 @@ impl Output {
         }
     }
 
-    /// Prints the verdict; returns whether every promise was kept.
+    /// Prints the result of each check, and returns whether all of them passed.
     pub fn verdict(&self, promises: &[Promise]) -> bool {
         self.title("Checks");
         for promise in promises {
@@ -93,7 +93,7 @@ impl Output {
         promises.iter().all(|promise| promise.kept)
     }
 
-    /// Prints commands for looking around in the lab that was left standing.
+    /// Prints commands for exploring the lab that was left running.
     pub fn around(&self, lab: &Lab) -> Result<()> {
         let host = lab.host(1);
         let (h1, client) = (host.netns().name(), lab.clients().name());

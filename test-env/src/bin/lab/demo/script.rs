@@ -1,4 +1,4 @@
-//! The play: its steps, the measurements, and the promises that they are judged by.
+//! The demo scenario: its steps, its measurements and the invariants that it checks.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,14 +12,14 @@ use super::LABEL;
 use super::output::{Output, Promise};
 
 const HOSTS: u8 = 4;
-/// Clients of each family.
+/// Number of clients per address family.
 const CLIENTS: u16 = 250;
-/// Time between two queries of a client while power goes and comes.
+/// Interval between a client's queries while the host is powered off and on.
 const EVERY: Duration = Duration::from_millis(100);
-/// The host that loses its power.
+/// The host whose power is cut.
 const VICTIM: usize = 2;
-/// Longest healing that keeps the promise. The median with these timings is far below; this is the worst that a busy machine may
-/// show.
+/// Longest failover time that passes the check. The median with these timings is far lower, but the limit has to allow
+/// for the worst case on a busy machine.
 const HEALING_LIMIT: Duration = Duration::from_secs(3);
 
 /// All measurements.
@@ -37,7 +37,7 @@ pub struct Figures {
     pub promises: Vec<Promise>,
 }
 
-/// Results of one query of each client by UDP and one by TCP.
+/// Results of a round in which each client sends one query over UDP and one over TCP.
 #[derive(Debug, Serialize)]
 pub struct Round {
     pub slices: BTreeMap<String, u64>,
@@ -45,7 +45,7 @@ pub struct Round {
     pub tcp: Asked,
 }
 
-/// Numbers of answers.
+/// Query and reply counts for one protocol.
 #[derive(Debug, Serialize)]
 pub struct Asked {
     pub queries: usize,
@@ -65,7 +65,7 @@ pub struct Healing {
     pub answered_twice: usize,
 }
 
-/// Plays all steps. The lab is returned standing.
+/// Runs all steps of the demo. The returned lab is still running.
 pub fn play(output: &Output) -> Result<(Figures, Lab)> {
     let mut plan = Plan::hosts(HOSTS);
     plan.label = Some(LABEL.to_owned());
@@ -101,7 +101,7 @@ pub fn play(output: &Output) -> Result<(Figures, Lab)> {
     let cut = Instant::now();
     victim.power_off()?;
     lab.wait_settled()?;
-    // A few more rounds after the cluster has agreed, so that the log shows the last client served.
+    // Run a few more rounds after the cluster has converged, so that the log includes the recovery of the last client.
     std::thread::sleep(EVERY * 10);
     let log = watch.stop()?;
     let power_cut = healing(output, &log, cut, &mut promises);

@@ -1,12 +1,12 @@
-//! Ctrl-C: removes the lab, then ends the program.
+//! Handles Ctrl-C by removing the lab and exiting.
 
 use std::thread;
 
 use anyhow::Result;
 use nix::sys::signal::{SigSet, Signal};
 
-/// From now on SIGINT and SIGTERM remove the lab of that prefix and end the program. To be called before
-/// any other thread is started: threads inherit which signals are held back.
+/// Makes SIGINT and SIGTERM remove the lab with the given prefix and exit the process. Call this before spawning any
+/// other thread, because threads inherit the signal mask.
 pub fn clean_up_on_ctrl_c(prefix: &str) -> Result<()> {
     let mut signals = SigSet::empty();
     signals.add(Signal::SIGINT);
