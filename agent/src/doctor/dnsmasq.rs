@@ -1,6 +1,8 @@
-//! Finds a dnsmasq that is restricted to the service interface. It then rejects TCP connections to a VIP, because that address
-//! belongs to the macvlan interface, and with `bind-dynamic` it ignores UDP too. Its sockets do not show the restriction, so
-//! its configuration is read.
+//! Detects a dnsmasq that is restricted to the service interface.
+//!
+//! Such a dnsmasq rejects TCP connections to a VIP, because the VIP belongs to the macvlan interface. With
+//! `bind-dynamic` it also ignores UDP. The restriction is not visible on its sockets, so this module reads its
+//! configuration.
 
 use std::fs;
 use std::net::IpAddr;
@@ -10,16 +12,16 @@ use super::process::Owner;
 use crate::config::instance::names;
 use crate::control::messages::Warning;
 
-/// Programs that are or contain dnsmasq, and the files that they read unless told otherwise.
+/// Binaries that are or embed dnsmasq, with their default config files.
 const PROGRAMS: [(&str, &[&str]); 2] =
     [("dnsmasq", &["/etc/dnsmasq.conf"]), ("pihole-FTL", &["/etc/pihole/dnsmasq.conf", "/etc/dnsmasq.conf"])];
-/// The short forms of the options that matter here.
+/// Short and long forms of the relevant command-line options.
 const SHORT: [(&str, &str); 4] =
     [("-i", "interface"), ("-a", "listen-address"), ("-C", "conf-file"), ("-7", "conf-dir")];
-/// Files may include each other in a loop.
+/// Maximum number of config files to read, since includes can form a cycle.
 const FILES_MAX: usize = 256;
 
-/// An option's long name, and its value.
+/// An option's long name and its value.
 type Setting = (String, String);
 
 /// Returns a warning if this process is a dnsmasq that listens on the service interface but not on the VIPs.
@@ -77,7 +79,7 @@ fn of_file(text: &str) -> impl Iterator<Item = Setting> {
     settings.map(|(key, value)| (key.trim().to_owned(), value.trim().to_owned()))
 }
 
-/// Appends the settings of the files that these include. `root` is the root directory of the process.
+/// Appends the settings from all files included by `settings`. `root` is the root directory of the process.
 fn read_included(settings: &mut Vec<Setting>, root: &Path) {
     let (mut next, mut files_left) = (0, FILES_MAX);
     while let Some((key, value)) = settings.get(next).cloned() {
@@ -96,7 +98,8 @@ fn read_included(settings: &mut Vec<Setting>, root: &Path) {
     }
 }
 
-/// Lists the files of a `conf-dir`. An ending with `*` selects files, and one without excludes them.
+/// Lists the files in a `conf-dir`. A suffix that starts with `*` includes matching files, and any other suffix
+/// excludes them.
 fn files_of(directory: &Path, endings: &[&str]) -> Vec<PathBuf> {
     let selected: Vec<&str> = endings.iter().filter_map(|ending| ending.strip_prefix('*')).collect();
     let is_read = |name: &str| {
@@ -124,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn restriction_on_the_command_line() {
+    fn detects_restriction_on_command_line() {
         for restricted in ["--interface=eth0", "--interface eth0", "-i eth0", "-ieth*", "-i lo,eth0"] {
             assert!(misses(restricted, &[]), "{restricted}");
         }
@@ -134,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn restriction_in_included_files() {
+    fn detects_restriction_in_included_files() {
         let main = ("main", "conf-file=/main\n#interface=onemac0\nconf-dir=/d,.old\n");
         assert!(misses(
             "-7 /d,.old",

@@ -1,5 +1,5 @@
-//! Checks that the firewalls of this machine let the necessary packets in and the answers out, and that rules for translation see
-//! what they are to translate.
+//! Checks that the local firewalls accept the required inbound packets and their replies, and that NAT rules see the
+//! packets they are meant to translate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -16,11 +16,11 @@ use crate::config::setup;
 use crate::kernel::link::{Links, ServiceDevice};
 use crate::util::error::Failure;
 
-/// A client whom no rule knows, of either IP version (RFC 5737 and 3849).
+/// IPv4 and IPv6 client addresses that no rule should mention, taken from the documentation ranges (RFC 5737 and 3849).
 const CLIENT: (Ipv4Addr, Ipv6Addr) =
     (Ipv4Addr::new(203, 0, 113, 1), Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1));
 
-/// Packet to test against the rules, and its description for the report.
+/// A packet to evaluate against the firewall rules, with a description for the report.
 struct Question {
     what: String,
     /// The service whose clients send the packet.
@@ -29,7 +29,7 @@ struct Question {
 }
 
 pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceDevice, links: &Links) {
-    // Reading may take long, and other tasks wait for this thread.
+    // Reading the ruleset can be slow, so avoid blocking the other tasks on this thread.
     let read = spawn_blocking(|| Netfilter::open().and_then(|mut netfilter| netfilter.firewall())).await;
     let firewall = match read.map_err(Failure::failed).and_then(|read| read.map_err(Failure::failed)) {
         Ok(firewall) => firewall,
@@ -45,7 +45,7 @@ pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceDevice
     let gossip = gossip(site, gossip_device);
     let device = (service.index, service.name.clone());
     let mut services = services(site, &device);
-    // Packets for a container's published port are forwarded, so the input rules say nothing about them.
+    // Packets for a container's published port are forwarded, so the input rules do not apply to them.
     services.retain(|Question { packet, .. }| {
         let client = if packet.to.is_ipv4() { CLIENT.0.into() } else { CLIENT.1.into() };
         !(packet.tracked && firewall.translates(&Packet { from: Some(client), ..packet.clone() }))
@@ -62,7 +62,7 @@ pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceDevice
     check_published(report, site, &device, &firewall);
 }
 
-/// Reports the packets that the firewall certainly drops; returns whether there are none.
+/// Reports the packets that the firewall is certain to drop. Returns `true` if there are none.
 fn judge(report: &mut Report, firewall: &Firewall, questions: &[Question]) -> bool {
     let mut open = true;
     for Question { what, service, packet } in questions {
@@ -89,8 +89,8 @@ fn judge(report: &mut Report, firewall: &Firewall, questions: &[Question]) -> bo
     open
 }
 
-/// Whether conntrack, if it runs, sees all packets. Where connections are followed, and where real servers answer to IPVS, the
-/// rules keep needless packets from it.
+/// Returns whether conntrack, if enabled, sees all packets. When connections are followed or real servers reply through
+/// IPVS, the ruleset exempts packets that do not need tracking.
 fn all_tracked(definition: &Definition) -> bool {
     let answers_to_ipvs = |backends: &Backends| {
         let by_gateway = backends.method == Method::Nat && backends.gateway.is_some();
@@ -100,7 +100,7 @@ fn all_tracked(definition: &Definition) -> bool {
     setup::follow(definition).services.is_empty() && !backends.any(answers_to_ipvs)
 }
 
-/// Whether conntrack sees the packets of a service by this protocol.
+/// Returns whether conntrack sees a service's packets for the given protocol.
 fn is_tracked(definition: &Definition, service: &str, protocol: Protocol) -> bool {
     let services = setup::kernel_services(definition);
     let is_it = |it: &&Service| it.name == service && it.ports.is_some();
@@ -133,14 +133,15 @@ fn gossip(site: &Site<'_>, device: (u32, String)) -> Vec<Question> {
     of_same_family.map(question).collect()
 }
 
-/// Whether clients of a service pass the input rules of this host.
+/// Returns whether a service's client traffic traverses this host's input rules.
 fn comes_in(service: &onemac_config::Service, host: &str) -> bool {
     let forwarded = service.backends.as_ref().is_some_and(|backends| backends.forwarded_by() == Engine::Nft);
     let is_listed = service.hosts.is_empty() || service.hosts.iter().any(|listed| listed.name == host);
     service.mode != Mode::Off && is_listed && !forwarded
 }
 
-/// Returns questions for each service; its first port stands for all of them in each protocol and family.
+/// Returns the test packets for each service. For each protocol and address family, only the service's first port is
+/// tested.
 fn services(site: &Site<'_>, device: &(u32, String)) -> Vec<Question> {
     let mut questions = Vec::new();
     for Service { name, ports, vips, .. } in setup::kernel_services(site.definition) {
@@ -165,7 +166,8 @@ fn services(site: &Site<'_>, device: &(u32, String)) -> Vec<Question> {
     questions
 }
 
-/// Returns the answers to those questions that the firewall lets in, and the answers of servers whose ports no service names.
+/// Returns the replies to the test packets that the firewall accepts, plus replies from servers whose ports do not
+/// belong to any configured service.
 fn answers(
     site: &Site<'_>,
     device: &(u32, String),
@@ -196,12 +198,12 @@ fn answers(
     packets.into_iter().map(answer).collect()
 }
 
-/// Reports ports that rules translate, as for a container, where the packets of the shared addresses are hidden from conntrack:
-/// they are not translated, and go to this host itself.
+/// Reports ports that have a DNAT rule, such as a container's published ports, but whose VIP traffic bypasses
+/// conntrack. Those packets are not translated and are delivered to the host itself.
 fn check_published(report: &mut Report, site: &Site<'_>, device: &(u32, String), firewall: &Firewall) {
     let definition = site.definition;
     let (mut named, mut others) = (BTreeSet::new(), BTreeSet::new());
-    // Few services, and perhaps thousands of ports.
+    // Cache the result per service, since there are few services but possibly thousands of ports.
     let mut tracked: BTreeMap<(&str, u8), bool> = BTreeMap::new();
     let ports: Vec<u16> = firewall.translated_ports().into_iter().collect();
     for protocol in [Protocol::Udp, Protocol::Tcp] {
@@ -259,7 +261,7 @@ fn first_of_each_family(vips: &[IpAddr]) -> impl Iterator<Item = IpAddr> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn where_conntrack_runs_it_is_kept_from_what_has_no_use_for_it() {
+    fn detects_when_some_packets_bypass_conntrack() {
         let all_tracked = |service: &str| {
             let text = format!(
                 "cluster: a\nsecret_file: s\nvips: [192.0.2.25]\nhosts: [{{ name: a, gossip: \"192.0.2.11:7946\", \

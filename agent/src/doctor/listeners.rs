@@ -1,7 +1,8 @@
-//! Servers on this machine, and whether they answer clients of the shared addresses.
+//! Checks that the servers on this machine respond to clients of the VIPs.
 //!
-//! A server that binds each address that exists when it starts misses the shared ones, which come later. One that takes datagrams
-//! on the wildcard address, and does not ask the kernel for their destination, answers from the host's own address.
+//! A server that binds each existing address at startup misses the VIPs, which are added later. A UDP server that binds
+//! the wildcard address and does not request each datagram's destination from the kernel replies from the host's own
+//! address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -16,15 +17,18 @@ use crate::config::setup;
 use crate::control::messages::Warning;
 use crate::kernel::sysctl;
 
-/// UDP ports whose clients expect no answer or use broadcast: DHCP, NetBIOS, SNMP traps, syslog, flows, metrics.
+/// UDP ports whose clients expect no reply or use broadcast: DHCP, NetBIOS, SNMP traps, syslog, flow export and
+/// metrics.
 const ONE_WAY: [u16; 9] = [67, 68, 137, 138, 162, 514, 2055, 6343, 8125];
 const DNS: u16 = 53;
-/// First port that the kernel gives to sockets without a chosen one. In service `default`, ports from here on are not servers'.
+/// Start of the kernel's ephemeral port range. In the `default` service, sockets on these ports are not treated as
+/// servers.
 const EPHEMERAL: u16 = 32_768;
-/// Pause that a session by UDP must survive, in seconds: tunnels send keep-alives every 10 to 30 s, and one may be lost.
+/// Idle time that a UDP session must survive, in seconds. Tunnels send keepalives every 10 to 30 s, and one may be
+/// lost.
 const SESSION_PAUSE_S: u32 = 60;
 
-/// Socket that receives packets for a port.
+/// A listening TCP or UDP socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Listener {
     protocol: Protocol,
@@ -34,14 +38,16 @@ struct Listener {
 }
 
 impl Listener {
-    /// Whether the socket receives packets for this address. An IPv6 socket without an address takes IPv4 too, by default.
+    /// Returns whether the socket receives packets for this address. By default, an IPv6 wildcard socket also accepts
+    /// IPv4.
     fn takes(&self, address: IpAddr) -> bool {
         self.address == address
             || self.address.is_unspecified() && (self.address.is_ipv6() || address.is_ipv4())
     }
 }
 
-/// Returns a warning for each fault of this host's servers. `agent` is a process in their network namespace; none: this one.
+/// Returns a warning for each problem with this host's servers. `agent` is the PID of a process in their network
+/// namespace, or `None` for the current process.
 pub fn check(definition: &Definition, host: &Host, agent: Option<u32>) -> Vec<Warning> {
     let owners = |inodes: &BTreeSet<u64>| process::owners(inodes);
     let listeners = read(agent);
@@ -52,7 +58,7 @@ pub fn check(definition: &Definition, host: &Host, agent: Option<u32>) -> Vec<Wa
     by_interface.into_iter().chain(judge(definition, host, &listeners, &owners)).collect()
 }
 
-/// Returns the UDP ports of servers that take datagrams for a shared address, where no service names the port.
+/// Returns the UDP ports on which servers receive datagrams for a VIP and that do not belong to any configured service.
 pub fn datagram_ports(
     definition: &Definition,
     host: &Host,
@@ -67,7 +73,7 @@ pub fn datagram_ports(
     read(agent).into_iter().filter(serves).map(|it| it.port).collect()
 }
 
-/// Reads the sockets in the network namespace of a process; none: this one.
+/// Reads the listening sockets in the network namespace of the given process, or of the current process if `None`.
 fn read(agent: Option<u32>) -> Vec<Listener> {
     let process = agent.map_or("self".to_owned(), |pid| pid.to_string());
     let mut listeners = Vec::new();
@@ -76,7 +82,7 @@ fn read(agent: Option<u32>) -> Vec<Listener> {
     {
         let Ok(file) = File::open(format!("/proc/{process}/net/{name}")) else { continue };
         let lines = BufReader::new(file).lines().skip(1).map_while(Result::ok);
-        // Listening TCP sockets come first in the file, and very many others may follow.
+        // Listening TCP sockets come first in the file, so stop before the potentially long list of connections.
         let listening = lines
             .map(|line| listener(&line, protocol))
             .take_while(|l| l.is_some() || protocol == Protocol::Udp);
@@ -85,12 +91,13 @@ fn read(agent: Option<u32>) -> Vec<Listener> {
     listeners
 }
 
-/// A line of /proc/net/tcp and its like: number, own address, peer's address, state, and the inode as tenth word.
+/// Parses a line of `/proc/net/tcp` or a similar file. The columns are the index, local address, remote address and
+/// state, and the tenth is the inode.
 fn listener(line: &str, protocol: Protocol) -> Option<Listener> {
     let words: Vec<&str> = line.split_whitespace().take(10).collect();
     let (address, port) = words.get(1)?.split_once(':')?;
     let (_, other_port) = words.get(2)?.split_once(':')?;
-    // TCP_LISTEN of the kernel's net/tcp_states.h; a connected UDP socket is a client's.
+    // `0A` is TCP_LISTEN in the kernel's net/tcp_states.h. A connected UDP socket belongs to a client.
     let listens = if protocol == Protocol::Tcp { words.get(3) == Some(&"0A") } else { other_port == "0000" };
     let listener = Listener {
         protocol,
@@ -101,7 +108,7 @@ fn listener(line: &str, protocol: Protocol) -> Option<Listener> {
     listens.then_some(listener)
 }
 
-/// Parses an address in hex: words of four bytes, each in this machine's byte order.
+/// Parses a hex-encoded address, which consists of 32-bit words in native byte order.
 fn address(hex: &str) -> Option<IpAddr> {
     let word = |at: usize| Some(u32::from_str_radix(hex.get(at * 8..at * 8 + 8)?, 16).ok()?.to_ne_bytes());
     match hex.len() {
@@ -114,7 +121,7 @@ fn address(hex: &str) -> Option<IpAddr> {
     }
 }
 
-/// Returns the warnings for these sockets; `owners` looks up the processes that have them.
+/// Returns the warnings for these sockets. `owners` looks up the processes that own them.
 fn judge(
     definition: &Definition,
     host: &Host,
@@ -141,8 +148,8 @@ fn judge(
             let same: Vec<&Listener> =
                 here.iter().copied().filter(|it| it.address.is_ipv4() == vip.is_ipv4()).collect();
             if !here.iter().any(|listener| listener.takes(*vip)) {
-                // On a port that no service names, only a server that binds every existing address wants clients of the shared
-                // ones.
+                // If the port belongs to no configured service, assume that the server is meant for VIP clients only if
+                // it binds every existing address.
                 let binds_all = same.len() > 1 && same.iter().any(|it| !it.address.is_loopback());
                 if !same.is_empty() && (is_named || binds_all) {
                     missed.push((*vip, same));
@@ -162,7 +169,7 @@ fn judge(
     let name =
         |listener: &Listener| owners.get(&listener.inode).map_or("a server", |owner| owner.program.as_str());
 
-    // One warning for all ports of a program.
+    // Combine all ports of a process into one warning.
     let mut absent: BTreeMap<(IpAddr, &str, String), Vec<String>> = BTreeMap::new();
     for (vip, at) in &missed {
         let addresses: BTreeSet<String> = at.iter().map(|listener| listener.address.to_string()).collect();
@@ -182,7 +189,7 @@ fn judge(
     warnings
 }
 
-/// Builds the warning for a program at these addresses, with these ports.
+/// Builds the warning for a process that listens on the given addresses and ports but not on the VIP.
 fn not_there(((vip, program, addresses), ports): ((IpAddr, &str, String), Vec<String>)) -> Warning {
     let (s, ports) = (if ports.len() == 1 { "" } else { "s" }, ports.join(", "));
     Warning::new(
@@ -210,7 +217,7 @@ fn answers_wrong(vip: IpAddr, listener: &Listener, program: &str) -> Warning {
     )
 }
 
-/// Warns of conntrack's timeouts that are too short where connections or sessions are followed.
+/// Warns about conntrack timeouts that are too short for the connections or sessions being followed.
 pub fn check_timeouts(definition: &Definition) -> Vec<Warning> {
     let follow = setup::follow(definition);
     let keepalive = sysctl::read("net/ipv4/tcp_keepalive_time").unwrap_or_default();
@@ -240,8 +247,8 @@ pub fn check_timeouts(definition: &Definition) -> Vec<Warning> {
 mod tests {
     use super::*;
 
-    /// Returns the warnings for a host with these sockets (protocol, address, port), all of one program, which does or does not
-    /// learn the destination of a datagram.
+    /// Returns the warnings for a host with the given (protocol, address, port) sockets, all owned by one process.
+    /// `learns` is whether that process receives each datagram's destination address.
     fn said(services: &str, sockets: &[(Protocol, &str, u16)], learns: bool) -> Vec<String> {
         let text = format!(
             "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts:\n  - {{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}\n\
@@ -268,7 +275,7 @@ mod tests {
     use Protocol::{Tcp, Udp};
 
     #[test]
-    fn lines_of_the_kernel_are_read() {
+    fn parses_proc_net_lines() {
         let line = "   7: 3500007F:0035 00000000:0000 0A 00000000:00000000 00:00000000 00000000   101        0 19513 1 0";
         let found = listener(line, Tcp).unwrap();
         assert_eq!((found.address.to_string().as_str(), found.port, found.inode), ("127.0.0.53", 53, 19513));
@@ -279,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn who_misses_the_shared_address_is_told() {
+    fn warns_when_server_does_not_listen_on_vip() {
         let sip = "{ name: sip, ports: [5060], protocols: [udp, tcp] }";
         let each = [(Udp, "127.0.0.1", 5060), (Udp, "192.0.2.11", 5060)];
         for services in [sip, ""] {
@@ -290,17 +297,17 @@ mod tests {
             );
         }
         assert_eq!(said(sip, &[(Tcp, "127.0.0.1", 5060)], true).len(), 1);
-        // A server at one chosen address is intended, if no service names its port.
+        // Binding one specific address is assumed to be intentional if the port belongs to no configured service.
         assert_eq!(said("", &[(Tcp, "192.0.2.11", 22), (Tcp, "127.0.0.1", 5432)], true), [""; 0]);
         for all in ["0.0.0.0", "::", "192.0.2.53"] {
             assert_eq!(said(sip, &[(Tcp, all, 5060), (Tcp, "127.0.0.1", 5060)], true), [""; 0], "{all}");
         }
-        // The agent's own port.
+        // The agent's own port is ignored.
         assert_eq!(said("", &[(Udp, "192.0.2.11", 7946), (Udp, "127.0.0.1", 7946)], true), [""; 0]);
     }
 
     #[test]
-    fn who_answers_from_another_address_is_told() {
+    fn warns_when_server_replies_from_wrong_address() {
         let wild = [(Udp, "0.0.0.0", 1194)];
         assert!(
             said("", &wild, false)[0].contains("openvpn listens on the wildcard address for UDP port 1194")

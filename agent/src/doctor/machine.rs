@@ -1,4 +1,4 @@
-//! The machine itself: kernel, limits, clock, conntrack.
+//! Checks the machine's kernel, resource limits, clock and conntrack table.
 
 use std::net::IpAddr;
 
@@ -14,10 +14,10 @@ use crate::kernel::trial::{self, Trial};
 use crate::util::memory;
 use crate::util::priority;
 
-/// Oldest kernel with rules for packets that leave a device (netdev egress).
+/// Oldest kernel version that supports the netdev egress hook.
 const OLDEST: (u32, u32) = (5, 16);
 
-/// Checks the machine, and the agent as a process, if there is one.
+/// Checks the machine and, if an agent is running, its process.
 pub fn check(report: &mut Report, agent: Option<&Status>) {
     check_version(report);
     check_priority(report, agent);
@@ -34,7 +34,7 @@ pub fn check(report: &mut Report, agent: Option<&Status>) {
         }
     }
     check_clock(report);
-    // The agent itself warns of a full table, further above.
+    // A full table is already covered by the agent's own warning earlier in the report.
     if let Some(table) = conntrack::table() {
         report.good(
             format!("the conntrack table has {} of {} entries", table.count, table.max),
@@ -60,7 +60,7 @@ fn check_version(report: &mut Report) {
     }
 }
 
-/// Tests with a sample definition whether the kernel can do everything that an agent needs.
+/// Uses a sample configuration to test whether the kernel supports everything the agent needs.
 pub fn try_kernel(report: &mut Report) {
     const TEXT: &str = "cluster: trial\nsecret_file: none\nvips: [192.0.2.53, \"2001:db8::53\"]\n\
                         hosts: [{ name: here, gossip: \"192.0.2.11:7946\", interface: eth0 }]\n";
@@ -72,7 +72,7 @@ pub fn try_kernel(report: &mut Report) {
     }
 }
 
-/// Reports the result of a trial.
+/// Adds the result of a kernel feature test to the report.
 pub fn judge_trial(report: &mut Report, trial: Trial) {
     match trial {
         Trial::Passed => report.good(
@@ -93,12 +93,12 @@ pub fn judge_trial(report: &mut Report, trial: Trial) {
 
 fn check_priority(report: &mut Report, agent: Option<&Status>) {
     let real_time = match agent {
-        // SAFETY: takes two numbers and reads the policy of a process.
+        // SAFETY: the call takes no pointers and only reads the scheduling policy of a process.
         Some(status) => match unsafe { libc::sched_getscheduler(status.program.pid as libc::pid_t) } {
             policy if policy < 0 => return,
             policy => matches!(policy & !libc::SCHED_RESET_ON_FORK, libc::SCHED_RR | libc::SCHED_FIFO),
         },
-        // In a thread of its own, so that the priority ends with the thread.
+        // Use a temporary thread so that the raised priority does not outlive the check.
         None => std::thread::spawn(|| priority::raise().is_ok()).join().unwrap_or(false),
     };
     let why = "on a busy host, the lease expires if the agent is not scheduled in time";
@@ -113,10 +113,10 @@ fn check_priority(report: &mut Report, agent: Option<&Status>) {
     }
 }
 
-/// Checks that the clock is synchronised. Hosts do not compare their clocks, but the kernel ends the lease by this one, so it
-/// must not jump.
+/// Checks that the clock is synchronised. Hosts do not compare clocks, but the kernel uses this clock to expire the
+/// lease, so it must not jump.
 fn check_clock(report: &mut Report) {
-    // SAFETY: all zeros is a valid value of this structure of numbers, and asks for no change.
+    // SAFETY: `timex` contains only integers, so all zeros is a valid value. It requests no clock adjustment.
     let state = unsafe {
         let mut clock: libc::timex = std::mem::zeroed();
         (libc::adjtimex(&raw mut clock) >= 0).then_some(clock.status & libc::STA_UNSYNC == 0)

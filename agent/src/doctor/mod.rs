@@ -1,7 +1,7 @@
-//! `onemac doctor`: checks this machine for every known fault.
+//! Implements `onemac doctor`, which checks this machine for all known problems.
 //!
-//! With an agent, it reports the agent's view and checks its surroundings. Before the first start it makes the checks that an
-//! agent makes when it starts. It changes nothing.
+//! If an agent is running, it reports the agent's view and checks its environment. Before the first start, it runs the
+//! agent's startup checks. It never modifies the system.
 
 mod cluster;
 mod definition;
@@ -36,26 +36,26 @@ pub struct Finding {
     /// Advice for the operator.
     #[serde(rename = "do")]
     pub advice: String,
-    /// The service whose clients the firewall drops, if that is the finding.
+    /// The blocked service, if this finding is about the firewall dropping its clients.
     #[serde(skip)]
     pub blocked_service: Option<String>,
 }
 
-/// Advice of a finding without a fault.
+/// Advice text for a check that passed.
 const NOTHING: &str = "nothing";
 
 impl Finding {
-    /// Whether the finding asks for no action and no attention.
+    /// Returns whether the finding needs neither action nor attention.
     pub fn is_plain(&self) -> bool {
         !self.bad && self.advice == NOTHING
     }
 }
 
-/// `onemac doctor --json`.
+/// The results of all checks, as printed by `onemac doctor --json`.
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
     pub findings: Vec<Finding>,
-    /// Age of the last delivery probes, by receiving host, then by sending host.
+    /// Age of the latest delivery probes, keyed by receiving host and then by sending host.
     pub sees: Map<String, Value>,
 }
 
@@ -65,12 +65,12 @@ impl Report {
         self.findings.push(Finding { what, bad, why, advice, blocked_service: None });
     }
 
-    /// Adds a finding without a fault; `why` tells why it matters.
+    /// Records a check that passed. `why` explains why it matters.
     fn good(&mut self, what: impl Into<String>, why: impl Into<String>) {
         self.add(false, what, why, NOTHING);
     }
 
-    /// Adds a finding that does no harm by itself, or could not be checked.
+    /// Records a finding that is harmless on its own, or a check that could not be run.
     fn note(&mut self, what: impl Into<String>, why: impl Into<String>, advice: impl Into<String>) {
         self.add(false, what, why, advice);
     }
@@ -79,21 +79,21 @@ impl Report {
         self.add(true, what, why, advice);
     }
 
-    /// Counts the bad findings.
+    /// Returns the number of failed checks.
     pub fn count_bad(&self) -> usize {
         self.findings.iter().filter(|finding| finding.bad).count()
     }
 }
 
-/// Returns a finding for each necessary packet that other programs' rules on this machine certainly lose.
+/// Returns a finding for each required packet that third-party firewall rules on this machine are certain to drop.
 pub async fn lost_to_rules(site: &Site<'_>, service: &ServiceDevice, links: &Links) -> Vec<Finding> {
     let mut report = Report::default();
     firewall::check(&mut report, site, service, links).await;
     report.findings.into_iter().filter(|finding| finding.bad).collect()
 }
 
-/// Returns the faults of this machine's servers and settings that harm clients of the shared addresses. `agent` is the process of
-/// the agent, if one runs.
+/// Returns warnings about local servers and settings that cause problems for VIP clients. `agent` is the PID of the
+/// agent, if it is running.
 pub fn servers(definition: &Definition, host: &Host, agent: Option<u32>) -> Vec<Warning> {
     listeners::check(definition, host, agent)
         .into_iter()
@@ -101,13 +101,13 @@ pub fn servers(definition: &Definition, host: &Host, agent: Option<u32>) -> Vec<
         .collect()
 }
 
-/// Findings, and whether a requested agent was missing.
+/// The doctor's report, and whether an agent was expected but not running.
 pub struct Examination {
     pub report: Report,
     pub agent_missing: bool,
 }
 
-/// Checks this machine against a definition that no agent uses yet.
+/// Checks this machine against a configuration that no agent is using yet.
 pub async fn before_start(file: &Path, host: Option<&str>) -> Result<Examination> {
     let definition = setup::load_definition(file)?;
     let host = setup::pick_host(&definition, host)?;
@@ -122,7 +122,7 @@ pub async fn before_start(file: &Path, host: Option<&str>) -> Result<Examination
     Ok(Examination { report, agent_missing: false })
 }
 
-/// Checks the agent of this run directory and its surroundings.
+/// Checks the agent that uses this run directory, and its environment.
 pub async fn running(run_dir: &Path) -> Result<Examination> {
     let mut report = Report::default();
     let answer: Value = match client::ask(run_dir, "/status").await {

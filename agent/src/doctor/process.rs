@@ -1,4 +1,4 @@
-//! Owners of sockets, and their socket options.
+//! Finds the processes that own sockets and reads their socket options.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -7,17 +7,18 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 use nix::libc;
 
-/// Process that has a socket.
+/// A process that owns a socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owner {
     pub pid: i32,
-    /// Name of the program.
+    /// Name of the process.
     pub program: String,
-    /// Whether the kernel tells the process the destination of each datagram; `None` if that cannot be found out.
+    /// Whether the kernel passes each datagram's destination address to the process, or `None` if this cannot be
+    /// determined.
     pub learns_address: Option<bool>,
 }
 
-/// Returns the owners of these sockets, by inode. Only root sees other users' processes.
+/// Returns the owners of these sockets, keyed by inode. Only root can see other users' processes.
 pub fn owners(inodes: &BTreeSet<u64>) -> BTreeMap<u64, Owner> {
     let mut owners = BTreeMap::new();
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -55,7 +56,7 @@ fn learns_address(pid: i32, descriptor: i32) -> Option<bool> {
     ];
     let is_set = |(level, option)| {
         let (mut value, mut length) = (0i32, mem::size_of::<i32>() as libc::socklen_t);
-        // SAFETY: both pointers are to values of this function, and the length is that of the first.
+        // SAFETY: both pointers refer to local variables, and `length` is the size of `value`.
         let result = unsafe {
             libc::getsockopt(socket.as_raw_fd(), level, option, (&raw mut value).cast(), &raw mut length)
         };
@@ -64,15 +65,15 @@ fn learns_address(pid: i32, descriptor: i32) -> Option<bool> {
     Some(options.into_iter().any(is_set))
 }
 
-/// Duplicates a socket's descriptor from another process, without any effect on that (pidfd_getfd(2)).
+/// Duplicates a socket descriptor from another process without affecting that process (pidfd_getfd(2)).
 fn borrow(pid: i32, descriptor: i32) -> Option<OwnedFd> {
     let own = |number: libc::c_long| {
         let number = i32::try_from(number).ok().filter(|number| *number >= 0)?;
-        // SAFETY: the kernel has just made this descriptor for this process, and no other value owns it.
+        // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
         Some(unsafe { OwnedFd::from_raw_fd(number) })
     };
-    // SAFETY: takes numbers, and returns a descriptor or an error.
+    // SAFETY: the syscall takes only integers and returns a descriptor or an error.
     let process = own(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })?;
-    // SAFETY: the same.
+    // SAFETY: this syscall also takes only integers and returns a descriptor or an error.
     own(unsafe { libc::syscall(libc::SYS_pidfd_getfd, process.as_raw_fd(), descriptor, 0) })
 }

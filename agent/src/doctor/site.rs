@@ -1,4 +1,4 @@
-//! Subject of the checks: a host of a definition, on this machine.
+//! The target of the checks, which is one configured host on this machine.
 
 use std::path::Path;
 
@@ -6,11 +6,11 @@ use onemac_config::{Definition, Host};
 
 use crate::control::messages::Status;
 
-/// Host of a definition, which this machine is to be.
+/// The configured host that this machine is meant to run as.
 pub struct Site<'a> {
     pub file: &'a Path,
     pub definition: &'a Definition,
     pub host: &'a Host,
-    /// Status of the agent that runs as this host, if one does.
+    /// Status of the agent running as this host, if any.
     pub agent: Option<&'a Status>,
 }

@@ -1,7 +1,8 @@
-//! Anti-entropy: chitchat over the gossip socket.
+//! Anti-entropy protocol, implemented by running chitchat over the gossip socket.
 //!
-//! A body reaches every host in the end, whatever was lost, through other hosts if need be. Heartbeats alone, and the core,
-//! decide whether a host lives: chitchat's own failure detector only chooses its gossip partners.
+//! It ensures that every report body eventually reaches every host despite packet loss, through other hosts if
+//! necessary. Liveness is decided only by heartbeats and the core. chitchat's own failure detector is used only to
+//! choose gossip partners.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,21 +21,21 @@ use tokio::sync::{Mutex, mpsc};
 use super::auth::Kind;
 use super::socket::{Datagram, GossipSocket};
 
-/// Key under which chitchat stores each host's body.
+/// Key under which chitchat stores each host's report body.
 const KEY: &str = "body";
 
-/// Interval of chitchat's rounds. A host asks for lost messages at the next heartbeat; the rounds are for losses that it cannot
-/// notice.
+/// Interval between chitchat rounds. A host requests lost messages at the next heartbeat, so the rounds only repair
+/// losses that it cannot detect.
 pub const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Limit of a value, in bytes. A longer body is not spread: chitchat never replicates one of 64 KiB, and that blocks all later
-/// ones.
+/// Maximum size of a value, in bytes. Larger bodies are not published, because chitchat never replicates a 64 KiB value
+/// and it would block all later updates.
 const VALUE_MAX: usize = 48 << 10;
 
-/// Suspicion at which chitchat gossips less with a host: 6 to 8 intervals.
+/// Phi threshold above which chitchat gossips with a host less often. It corresponds to 6 to 8 intervals.
 const PHI: f64 = 8.0;
 
-/// Task that spreads bodies.
+/// Background task that replicates report bodies to all hosts.
 pub struct AntiEntropy {
     handle: ChitchatHandle,
 }
@@ -47,12 +48,13 @@ pub struct Identity {
     pub host: String,
     /// Gossip address of the host.
     pub address: SocketAddr,
-    /// Number of the run; grows with every start.
+    /// Identifies this run of the agent. It increases with every start.
     pub incarnation: u64,
 }
 
 impl AntiEntropy {
-    /// Starts gossiping over `socket` with `seeds`. `incoming` brings datagrams; `bodies` gets other hosts' bodies.
+    /// Starts gossiping with `seeds` over `socket`. Datagrams are read from `incoming`, and other hosts' report bodies
+    /// are sent to `bodies`.
     pub async fn start(
         me: Identity,
         seeds: &[SocketAddr],
@@ -93,7 +95,7 @@ impl AntiEntropy {
         Ok(AntiEntropy { handle })
     }
 
-    /// Hands this host's newest body to the next round.
+    /// Publishes this host's latest report body in the next gossip round.
     pub async fn publish(&self, body: &[u8]) {
         let value = BASE64.encode(body);
         if value.len() > VALUE_MAX {
@@ -102,7 +104,7 @@ impl AntiEntropy {
         self.handle.with_chitchat(|c| c.self_node_state().set(KEY, value.as_str())).await;
     }
 
-    /// Waits for the unexpected end of gossiping.
+    /// Returns a future that completes if the gossip task terminates unexpectedly.
     pub fn ended(&self) -> impl Future<Output = anyhow::Result<()>> + use<> {
         self.handle.termination_watcher()
     }
@@ -134,7 +136,7 @@ impl Socket for ChitchatSocket {
         Ok(())
     }
 
-    // chitchat cancels this on every round: the queue keeps the remaining datagrams.
+    // chitchat cancels this future on every round. That is safe because unread datagrams stay in the queue.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         loop {
             let (from, bytes) =

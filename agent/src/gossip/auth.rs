@@ -1,19 +1,21 @@
-//! Authentication of datagrams, and the refusal of replays. Pure: bytes in, bytes out.
+//! Datagram authentication and replay protection. This module does no I/O.
 //!
-//! A datagram is `kind (1) | sender's nonce (8) | receiver's nonce (8) | counter (8) | MAC (16) | body`,
-//! numbers little-endian. A nonce names one run of one agent. The MAC is the first half of BLAKE3, keyed,
-//! over the sender's and the receiver's address, the header before it, and the body.
+//! A datagram is `kind (1) | sender's nonce (8) | receiver's nonce (8) | counter (8) | MAC (16) | body`, with
+//! little-endian integers. A nonce identifies one run of one agent. The MAC is the first half of a keyed BLAKE3 hash
+//! over the sender's and receiver's addresses, the preceding header fields and the body.
 //!
-//! - A MAC needs the key and holds for these two addresses only, so no datagram can be reflected or sent on to a third host.
-//! - Only a host that has heard this run of the receiver knows its nonce, so earlier recordings are refused.
-//! - Within a run a counter grows, and a window of the last 64 refuses repeated datagrams.
-//! - A nonce that a sender has given up stays refused, so an old run of the sender cannot be replayed to a running receiver.
+//! - Computing a MAC requires the key, and it is valid only for these two addresses, so a datagram cannot be reflected
+//!   or forwarded to a third host.
+//! - A host knows the receiver's nonce only if it has heard from the receiver's current run, so earlier recordings are
+//!   rejected.
+//! - The counter increases within a run, and a sliding window over the last 64 values rejects duplicates.
+//! - A sender's retired nonces remain rejected, so its old runs cannot be replayed to a running receiver.
 //!
-//! While the secret changes there are two keys. A datagram is made with the first key that the peer accepts: a greeting names the
-//! secrets that its sender accepts. Nonces, counters and windows are of the peer, whatever the key, so no datagram is accepted a
-//! second time under another key.
+//! There are two keys during secret rotation. Each greeting lists the secrets that its sender accepts, and a datagram
+//! is signed with the first key that the peer accepts. Nonces, counters and windows are kept per peer and not per key,
+//! so a datagram is never accepted a second time under another key.
 //!
-//! Not covered: secrecy (the state of the cluster is readable on the wire).
+//! This module does not provide confidentiality. The cluster state is readable on the network.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -27,18 +29,19 @@ use crate::config::secret::{Key, SecretId};
 pub const HEADER: usize = AUTHENTICATION;
 const SIGNED: usize = 25;
 
-/// Limit of remembered nonces that a sender has given up. Each restart of its agent uses one.
+/// Maximum number of retired nonces remembered per sender. Each restart of the sender's agent retires one.
 const RETIRED_MAX: usize = 4096;
 
-/// Datagrams to a peer after which a greeting repeats the secrets accepted here: about once a second.
+/// Number of datagrams sent to a peer before another greeting advertises the accepted secrets. This works out to about
+/// once a second.
 const GREETING_EVERY: u32 = 16;
 
-/// Contents of a datagram.
+/// The type of a datagram's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A greeting or its answer: the nonces, and the names of the secrets that its sender accepts.
+    /// A greeting or the reply to one. It carries the nonces and the IDs of the secrets that the sender accepts.
     Hello,
-    /// A datagram of chitchat.
+    /// A chitchat datagram.
     Chitchat,
     /// A report, or a part of one.
     Report,
@@ -52,22 +55,22 @@ impl Kind {
     }
 }
 
-/// Result of checking a received datagram.
+/// Result of verifying a received datagram.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verified<'a> {
-    /// Genuine and new.
+    /// The datagram is authentic and has not been seen before.
     New(Kind, &'a [u8]),
-    /// Genuine, but from before this run or before a handshake: a greeting must answer it.
+    /// The datagram is authentic but predates this run or the handshake. The caller must reply with a greeting.
     Greet,
-    /// Genuine and seen before, or from a run that is over.
+    /// The datagram is authentic but is a duplicate or comes from an earlier run of the sender.
     Replay,
-    /// Not made with our key for these addresses.
+    /// The datagram was not signed with one of our keys for this pair of addresses.
     Forged,
 }
 
-/// Authentication state of an agent for all its peers.
+/// An agent's authentication state for all of its peers.
 pub struct Authenticator {
-    /// Accepted keys. A peer gets datagrams under the first that it accepts.
+    /// Accepted keys. Datagrams are signed with the first one that the peer accepts.
     keys: Vec<Key>,
     me: SocketAddr,
     nonce: u64,
@@ -76,37 +79,37 @@ pub struct Authenticator {
 
 #[derive(Default)]
 struct Session {
-    /// Nonce of the peer's present run; 0: not known yet.
+    /// Nonce of the peer's current run, or 0 if it is not known yet.
     nonce: u64,
     retired: VecDeque<u64>,
     sent: u64,
     newest: u64,
-    /// Received counters: bit `i` is set if `newest - i` has come.
+    /// Replay window. Bit `i` is set if counter `newest - i` has been received.
     seen: u64,
-    /// Secret of the peer's last datagram.
+    /// Secret that signed the peer's latest datagram.
     spoke: Option<SecretId>,
-    /// Secrets that the peer accepts, its preferred one first; empty if it has not reported them.
+    /// Secrets that the peer accepts, in order of preference. Empty if it has not advertised them.
     accepts: Vec<SecretId>,
-    /// Datagrams to the peer since the last greeting.
+    /// Number of datagrams sent to the peer since the last greeting.
     since_greeting: u32,
 }
 
 /// Secrets that a peer uses and accepts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerSecrets {
-    /// Secret of the peer's last datagram.
+    /// Secret that signed the peer's latest datagram.
     pub last: Option<SecretId>,
-    /// Secrets that the peer accepts, its preferred one first; empty if it has not reported them.
+    /// Secrets that the peer accepts, in order of preference. Empty if it has not advertised them.
     pub accepts: Vec<SecretId>,
 }
 
 impl Authenticator {
-    /// Creates the state for address `me` with one key or two. `nonce` must differ from that of every other run, and from 0.
+    /// Creates an authenticator for address `me` with one or two keys. `nonce` must be non-zero and unique to this run.
     pub fn new(keys: Vec<Key>, me: SocketAddr, nonce: u64) -> Self {
         Authenticator { keys, me, nonce, sessions: HashMap::new() }
     }
 
-    /// Replaces the keys. Nonces and counters of the peers stay.
+    /// Replaces the keys, keeping the peers' nonces and counters.
     pub fn set_keys(&mut self, keys: Vec<Key>) {
         self.keys = keys;
         self.sessions.values_mut().for_each(|session| session.since_greeting = GREETING_EVERY);
@@ -118,17 +121,17 @@ impl Authenticator {
         known.map(|p| PeerSecrets { last: p.spoke, accepts: p.accepts.clone() }).unwrap_or_default()
     }
 
-    /// Whether a peer is due another greeting, with the secrets accepted here.
+    /// Returns whether it is time to send the peer another greeting that advertises the accepted secrets.
     pub fn greeting_due(&self, peer: SocketAddr) -> bool {
         self.sessions.get(&peer).is_some_and(|p| p.since_greeting >= GREETING_EVERY)
     }
 
-    /// Whether the peer's nonce is known, so that the peer will accept more than greetings.
+    /// Returns whether the peer's nonce is known. Until it is, the peer accepts only greetings from us.
     pub fn knows(&self, peer: SocketAddr) -> bool {
         self.sessions.get(&peer).is_some_and(|p| p.nonce != 0)
     }
 
-    /// Makes a datagram for `to`.
+    /// Builds a signed datagram for `to`.
     pub fn sign(&mut self, to: SocketAddr, kind: Kind, body: &[u8]) -> Vec<u8> {
         let session = self.sessions.entry(to).or_default();
         let theirs = session.nonce;
@@ -157,15 +160,15 @@ impl Authenticator {
         datagram
     }
 
-    /// Makes a greeting in answer to `datagram`, for which [`Authenticator::verify`] asked: it names the run that the datagram
-    /// came from, without believing that this run still lasts. It is never larger than the datagram.
+    /// Builds the reply to a `datagram` for which [`Authenticator::verify`] requested a greeting. The reply echoes the
+    /// sender's nonce without assuming that the nonce is still current. It is never larger than `datagram`.
     pub fn sign_greeting(&mut self, to: SocketAddr, datagram: &[u8]) -> Vec<u8> {
         let theirs = datagram.get(1..9).map_or(0, number);
         let key = self.key_of(to, datagram).unwrap_or(0);
         self.write(to, Kind::Hello, theirs, key, &[])
     }
 
-    /// Finds the key under which a datagram from `from` was made, if it is one of ours.
+    /// Returns the index of the key that signed a datagram from `from`, if it is one of ours.
     fn key_of(&self, from: SocketAddr, datagram: &[u8]) -> Option<usize> {
         let (header, body) = datagram.split_at_checked(HEADER)?;
         let found: Mac = header[SIGNED..].try_into().ok()?;
@@ -174,7 +177,7 @@ impl Authenticator {
         self.keys.iter().position(made_with)
     }
 
-    /// Checks a datagram received from `from`.
+    /// Verifies a datagram received from `from`.
     pub fn verify<'a>(&mut self, from: SocketAddr, datagram: &'a [u8]) -> Verified<'a> {
         let Some(key) = self.key_of(from, datagram) else { return Verified::Forged };
         let (header, body) = datagram.split_at(HEADER);
@@ -193,7 +196,7 @@ impl Authenticator {
         if !session.accept(counter) {
             return Verified::Replay;
         }
-        // An overtaken datagram reports an earlier state.
+        // Only the newest datagram updates this state, because a reordered one is out of date.
         if counter == session.newest {
             session.spoke = Some(self.keys[key].id);
             if kind == Kind::Hello && !body.is_empty() {
@@ -206,7 +209,7 @@ impl Authenticator {
 }
 
 impl Session {
-    /// Begins a new run of the peer.
+    /// Resets the session for a new run of the peer and retires the previous nonce.
     fn begin(&mut self, nonce: u64) {
         if self.nonce != 0 {
             self.retired.push_back(self.nonce);
@@ -215,11 +218,11 @@ impl Session {
             }
         }
         (self.nonce, self.newest, self.seen) = (nonce, 0, 0);
-        // The new run may have other secrets.
+        // The new run may use different secrets.
         (self.spoke, self.accepts) = (None, Vec::new());
     }
 
-    /// Chooses a key: the first that the peer accepts; if that is unknown, each in turn.
+    /// Chooses the first key that the peer accepts. If that is unknown, tries each key in turn.
     fn choose(&self, keys: &[Key]) -> usize {
         let accepted = |key: &Key| match self.accepts.is_empty() {
             true => Some(key.id) == self.spoke,
@@ -252,7 +255,7 @@ fn number(bytes: &[u8]) -> u64 {
 fn mac(key: &[u8; 32], from: SocketAddr, to: SocketAddr, header: &[u8], body: &[u8]) -> Mac {
     let mut hasher = blake3::Hasher::new_keyed(key);
     for address in [from, to] {
-        // Always as IPv6, so that the length is fixed.
+        // Always hash the IPv6 form so that the length is fixed.
         let ip = match address.ip() {
             std::net::IpAddr::V4(v4) => v4.to_ipv6_mapped(),
             std::net::IpAddr::V6(v6) => v6,
@@ -279,7 +282,7 @@ mod tests {
         names.iter().map(|&n| key(n)).collect()
     }
 
-    /// Delivers A's next report to B; returns the name of its secret.
+    /// Delivers A's next report to B and returns the ID of the secret that signed it.
     fn report(a: &mut Authenticator, b: &mut Authenticator) -> u8 {
         let datagram = a.sign(b.me, Kind::Report, b"report");
         assert_eq!(b.verify(a.me, &datagram), Verified::New(Kind::Report, b"report"));
@@ -287,7 +290,7 @@ mod tests {
         b.peer_secrets(a.me).last.unwrap().0[0]
     }
 
-    /// Delivers another greeting of A to B, as one follows every second.
+    /// Delivers a periodic greeting from A to B, like the one sent every second.
     fn tell(a: &mut Authenticator, b: &mut Authenticator) {
         let hello = a.sign(b.me, Kind::Hello, b"");
         assert!(matches!(b.verify(a.me, &hello), Verified::New(Kind::Hello, _)));
@@ -300,8 +303,8 @@ mod tests {
         (a, b)
     }
 
-    /// Makes the handshake. B learns from A's greeting only that a host with the key wants to talk; its answer has its nonce for
-    /// A.
+    /// Performs the handshake. A's greeting shows B only that a host with the key wants to communicate, and B's reply
+    /// gives A its nonce.
     fn greet(a: &mut Authenticator, b: &mut Authenticator) {
         let (at_a, at_b) = (a.me, b.me);
         let hello = a.sign(at_b, Kind::Hello, b"");
@@ -315,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_conversation() {
+    fn peers_exchange_datagrams_after_handshake() {
         let (mut a, mut b) = pair();
         let one = a.sign(b.me, Kind::Report, b"one");
         assert_eq!(b.verify(a.me, &one), Verified::New(Kind::Report, b"one"));
@@ -324,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn fifty_replays_of_fifty_are_refused_and_late_ones_are_not() {
+    fn rejects_replays_but_accepts_reordered_datagrams() {
         let (mut a, mut b) = pair();
         let sent: Vec<_> = (0..50u8).map(|i| a.sign(b.me, Kind::Report, &[i])).collect();
         for (i, datagram) in sent.iter().enumerate().rev() {
@@ -340,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_older_than_the_window_is_refused() {
+    fn rejects_datagrams_older_than_replay_window() {
         let (mut a, mut b) = pair();
         let old = a.sign(b.me, Kind::Report, b"old");
         for _ in 0..64 {
@@ -351,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_bit_is_noticed() {
+    fn rejects_any_flipped_bit() {
         let (mut a, mut b) = pair();
         let datagram = a.sign(b.me, Kind::Report, b"body");
         for bit in 0..datagram.len() * 8 {
@@ -363,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn another_key_and_other_addresses_are_forgeries() {
+    fn rejects_wrong_key_or_address() {
         let (mut a, mut b) = pair();
         let mut stranger = Authenticator::new(keys(&[8]), address(1), 11);
         let datagram = stranger.sign(b.me, Kind::Hello, b"");
@@ -376,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restarted_receiver_greets_and_an_old_run_of_the_sender_stays_dead() {
+    fn rejects_datagrams_recorded_before_restart() {
         let (mut a, mut b) = pair();
         let old = a.sign(b.me, Kind::Report, b"old run");
         let mut a2 = Authenticator::new(keys(&[7]), a.me, 12);
@@ -389,10 +392,10 @@ mod tests {
     }
 
     #[test]
-    fn the_secret_changes_one_host_after_the_other() {
+    fn rotates_secret_one_host_at_a_time() {
         let (mut a, mut b) = pair();
         assert_eq!(report(&mut a, &mut b), 7);
-        // A prefers the new secret, and uses the old one until B accepts the new one.
+        // A prefers the new secret but uses the old one until B accepts the new one.
         a.set_keys(keys(&[8, 7]));
         assert!(a.greeting_due(b.me));
         tell(&mut a, &mut b);
@@ -409,13 +412,13 @@ mod tests {
         a.set_keys(keys(&[8]));
         tell(&mut a, &mut b);
         assert_eq!((report(&mut a, &mut b), report(&mut b, &mut a)), (8, 8));
-        // A datagram long under way is merely late, and accepted once.
+        // A long-delayed datagram is not a replay, so it is accepted exactly once.
         assert_eq!(b.verify(a.me, &recorded), Verified::New(Kind::Report, b"recorded"));
         assert_eq!(b.verify(a.me, &recorded), Verified::Replay);
     }
 
     #[test]
-    fn nothing_is_accepted_twice_or_by_another_key_when_the_secret_changes() {
+    fn rejects_replays_during_secret_rotation() {
         let (mut a, mut b) = pair();
         let old = a.sign(b.me, Kind::Report, b"old");
         assert!(matches!(b.verify(a.me, &old), Verified::New(..)));
@@ -434,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn who_starts_with_any_of_two_secrets_is_met() {
+    fn handshake_succeeds_with_any_common_secret() {
         for (ours, theirs, met) in [
             (&[8, 7][..], &[7][..], 7),
             (&[8, 7], &[8], 8),
@@ -446,7 +449,7 @@ mod tests {
             b.set_keys(keys(theirs));
             let mut a = Authenticator::new(keys(ours), address(1), 12);
             let at_b = b.me;
-            // One of two greetings uses the right key.
+            // One of the two greetings uses the right key.
             let answers: Vec<_> = (0..2)
                 .filter_map(|_| {
                     let hello = a.sign(at_b, Kind::Hello, b"");

@@ -1,8 +1,8 @@
-//! Messages as broadcast frames on the service wire, so that one frame brings a heartbeat to all hosts.
+//! Sends messages as broadcast frames on the service network, so that a single frame delivers a heartbeat to all hosts.
 //!
-//! The frames are also a second path: if the gossip network is cut while the hosts still share the wire that their clients are
-//! on, each would think the others gone, and take their clients.
-//! [`onemac_decisions::frames`] makes and reads them.
+//! The frames also provide a redundant path. Without them, if the gossip network failed while the hosts still shared
+//! the client-facing segment, each host would consider the others down and take over their clients.
+//! [`onemac_decisions::frames`] encodes and decodes the frames.
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
@@ -16,53 +16,56 @@ use tokio::io::unix::AsyncFd;
 
 use crate::kernel::packet::PacketSocket;
 
-/// Size of the largest frame received, in bytes: Ethernet's limit. Sent frames are smaller.
+/// Maximum size of a received frame in bytes, which is the Ethernet limit. The frames we send are smaller.
 const FRAME_MAX: usize = 1514;
-/// Size of the socket's buffers, in bytes: room for the pieces of the largest body, and for those of many hosts at once.
+/// Socket buffer size in bytes. It is large enough for all fragments of the largest report body, even from many hosts
+/// at once.
 const BUFFER: usize = 8 << 20;
-/// Limit of frames read in one turn, and pause before the next if more are waiting: a flood must not take all of a processor.
+/// Maximum number of frames read per batch, and the delay before the next batch if more are pending. These keep a flood
+/// from using a whole CPU.
 const TURN: usize = 256;
 const REST: Duration = Duration::from_millis(1);
 
-/// Path for messages on one device.
+/// Sends and receives broadcast messages on one interface.
 pub struct Beacon {
     socket: Arc<PacketSocket>,
-    /// Registration of the socket while the loop waits for the next frame.
+    /// The socket's reactor registration while the event loop is waiting for a frame.
     waiting: Option<AsyncFd<Readable>>,
-    /// Time at which the next frames are read; until then none wakes the loop.
+    /// Time of the next scheduled read. Until then, incoming frames do not wake the event loop.
     rest: Option<Time>,
     /// Whether the socket has failed.
     ended: bool,
 }
 
 impl Beacon {
-    /// Opens the path on a device.
+    /// Opens a beacon on the interface with the given index.
     pub fn open(index: u32) -> io::Result<Self> {
         let socket = PacketSocket::open(index, ETHERTYPE)?;
         socket.set_buffers(BUFFER);
         Ok(Beacon { socket: Arc::new(socket), waiting: None, rest: None, ended: false })
     }
 
-    /// Whether this path is on that device, and receives all its frames.
+    /// Returns whether this beacon is bound to the given interface and is still receiving its frames.
     pub fn is_on(&self, index: u32) -> bool {
         self.socket.is_on(index) && !self.ended
     }
 
-    /// Sends the frames of a message, one under each accepted secret. Succeeds if one of them has left.
+    /// Sends a message as one frame per accepted secret. Succeeds if at least one frame was sent.
     pub fn send(&self, frames: &[Vec<u8>]) -> io::Result<()> {
         let sent = frames.iter().map(|frame| self.socket.send(frame)).reduce(io::Result::or);
         sent.unwrap_or_else(|| Err(io::ErrorKind::InvalidInput.into()))
     }
 
-    /// Returns the time for the next reading, if the caller pauses for `pause`; none if [`Self::wait`] reports frames.
+    /// Returns the time of the next read, given the caller's batching delay `pause`. Returns `None` if no read is
+    /// scheduled and [`Self::wait`] signals new frames instead.
     pub fn due(&self, now: Time, pause: Duration) -> Option<Time> {
         Some(self.rest?.min(now + pause.max(REST)))
     }
 
-    /// Waits for a frame, unless the next reading has a fixed time.
+    /// Waits for a frame. Never completes while a read is already scheduled.
     pub async fn wait(&mut self) {
         if self.rest.is_some() || self.ended {
-            // Frames that come meanwhile do not wake the loop.
+            // Deregister the socket so that frames arriving in the meantime do not wake the event loop.
             self.waiting = None;
             return std::future::pending().await;
         }
@@ -74,10 +77,10 @@ impl Beacon {
     async fn frame(&mut self) -> io::Result<()> {
         if self.waiting.is_none() {
             let readable = Readable(Arc::clone(&self.socket));
-            // SAFETY: the descriptor is that of the socket, which `Readable` keeps and never changes, so it is the same one
-            // and stays open for as long as it is registered.
+            // SAFETY: `Readable` keeps the socket alive and never replaces it, so the descriptor stays open and
+            // unchanged for as long as it is registered.
             let waiting = unsafe { AsyncFd::register_with_interest(readable, Interest::READABLE) };
-            // Frames that are there already count as new.
+            // Frames that are already queued also trigger readiness.
             self.waiting = Some(waiting.map_err(io::Error::from)?);
         }
         if let Some(waiting) = &self.waiting {
@@ -86,8 +89,8 @@ impl Beacon {
         Ok(())
     }
 
-    /// Reads the waiting frames, up to a limit. Where others are to follow soon, they are read together after a `pause`: waking up
-    /// for each costs more than reading it.
+    /// Reads a batch of pending frames. If more are expected soon, they are read together after `pause`, because waking
+    /// up for each frame costs more than reading it.
     pub fn read(&mut self, now: Time, pause: Duration) -> Vec<Vec<u8>> {
         let mut frames = Vec::new();
         if self.ended {
@@ -103,7 +106,7 @@ impl Beacon {
         frames
     }
 
-    /// Ends the pause, as no more frames are expected.
+    /// Cancels the batching delay because no more frames are expected.
     pub fn end_pause(&mut self) {
         self.rest = None;
     }
@@ -114,7 +117,7 @@ impl Beacon {
     }
 }
 
-/// Socket as an object to wait for.
+/// Wrapper that lets the shared socket be polled for readability.
 struct Readable(Arc<PacketSocket>);
 
 impl AsRawFd for Readable {
@@ -123,7 +126,7 @@ impl AsRawFd for Readable {
     }
 }
 
-/// Reads the waiting frames, up to a limit; returns whether that was all.
+/// Reads pending frames up to the batch limit. Returns `true` if the socket was drained.
 fn turn(socket: &PacketSocket, frames: &mut Vec<Vec<u8>>) -> io::Result<bool> {
     let mut frame = [0; FRAME_MAX];
     while frames.len() < TURN {

@@ -1,8 +1,9 @@
-//! Gossip between hosts: docs/internals/wire-format.md.
+//! Gossip between hosts. See docs/internals/wire-format.md for the format.
 //!
-//! `onemac-decisions` makes and reads the messages. [`beacon`] carries them as frames on the service wire; [`socket`] owns the UDP
-//! socket on the host's gossip address, where [`auth`] authenticates every datagram and refuses replays. chitchat is
-//! [`anti_entropy`] for bodies. A [`peer_message`] is for one other agent: an operator's command, a list of connections.
+//! `onemac-decisions` encodes and decodes the messages. [`beacon`] sends them as frames on the service network.
+//! [`socket`] owns the UDP socket on the host's gossip address, and [`auth`] authenticates its datagrams and rejects
+//! replays. [`anti_entropy`] uses chitchat to replicate report bodies. A [`peer_message`] is addressed to a single
+//! agent and carries, for example, an operator's command or a list of connections.
 
 pub mod anti_entropy;
 pub mod auth;

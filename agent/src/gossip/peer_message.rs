@@ -1,5 +1,5 @@
-//! Messages from one agent to another besides reports: an operator's commands for another host and their outcomes, and lists
-//! of connections for a dead host's heirs.
+//! Agent-to-agent messages other than reports, such as operator commands for another host, their results, and
+//! connection lists for the successors of a failed host.
 
 use std::net::IpAddr;
 
@@ -13,16 +13,16 @@ use crate::director::astray::Astray;
 use crate::director::changes::Changes;
 use crate::director::shares::Share;
 
-/// Connections that live on the sender of this list.
+/// A list of the connections that are open on the sending host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionList {
-    /// Number of the request.
+    /// ID of the request that this list responds to.
     pub round: Stamp,
-    /// Service of the connections.
+    /// The service that the connections belong to.
     pub service: String,
-    /// Slices that are listed completely, even if they have no connections.
+    /// Slices whose connections are fully listed, including slices that have none.
     pub slices: SliceSet,
-    /// Clients, with their TCP ports.
+    /// Client addresses and their TCP ports.
     pub clients: Vec<(IpAddr, u16)>,
 }
 
@@ -31,44 +31,45 @@ pub struct ConnectionList {
 pub enum PeerMessage {
     /// An operator's command for the receiver.
     Command {
-        /// Number of the command, for the reply.
+        /// ID of the command, echoed in the reply.
         id: u64,
-        /// Command to carry out.
+        /// The command to execute.
         command: AdminCommand,
     },
-    /// Outcome of a command.
+    /// The result of a command.
     Reply {
-        /// Number of the command.
+        /// ID of the command that this replies to.
         id: u64,
-        /// Sentence with the outcome, or the reason for a failure.
+        /// A human-readable description of the result, or the reason for the failure.
         result: Result<String, String>,
     },
-    /// List the connections of these slices: their former owner has died, and its own connections with it.
+    /// Requests a list of the connections in these slices, because their previous owner has failed and its connections
+    /// are lost.
     ListConnections {
-        /// Number of the request, to be repeated in the answer.
+        /// ID of the request, echoed in the reply.
         round: Stamp,
-        /// Slices, by service.
+        /// The slices to list, grouped by service.
         slices: Claims,
     },
-    /// Part of the requested connections.
+    /// One part of a requested connection list.
     Connections(ConnectionList),
-    /// All changes that operators have made to real servers at run time.
+    /// All runtime changes that operators have made to real servers.
     RealServers(Changes),
-    /// Connections whose real servers the receiver could not find by itself. Only for hosts that speak protocol 8.
+    /// Connections whose real server the receiver could not determine on its own. Requires protocol version 8.
     Astray(Astray),
-    /// Connections and traffic of real servers through the sender. Only for hosts that speak protocol 8.
+    /// Connection and traffic counts for each real server, as forwarded by the sender. Requires protocol version 8.
     Shares(Vec<Share>),
-    /// An encrypted `Command` or `Reply`. Only for hosts that speak protocol 9.
+    /// An encrypted `Command` or `Reply`. Requires protocol version 9.
     Sealed(Sealed),
 }
 
 impl PeerMessage {
-    /// Returns the message as bytes: the version of reports, then the message (postcard).
+    /// Encodes the message as the report format version followed by its postcard serialisation.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_extend(self, vec![VERSION]).unwrap_or_default()
     }
 
-    /// Reads a message; `None` if the bytes are malformed, or of another version of the program.
+    /// Decodes a message. Returns `None` if the bytes are malformed or have a different format version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let message = bytes.strip_prefix(&[VERSION])?;
         let (message, rest) = postcard::take_from_bytes(message).ok()?;
@@ -81,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_arrives_as_it_was_sent() {
+    fn message_round_trips() {
         let command =
             PeerMessage::Command { id: 7, command: AdminCommand::Drain { service: Some("dns".into()) } };
         let reply = PeerMessage::Reply { id: 7, result: Err("no".into()) };

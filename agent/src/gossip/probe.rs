@@ -1,12 +1,13 @@
-//! A delivery probe: a datagram that a host sends as a client would, to see that it arrives. Pure: bytes in, bytes out.
+//! Encodes and decodes delivery probes. A probe is a datagram that a host sends the way a client would, to verify that
+//! client traffic arrives. This module does no I/O.
 //!
-//! Its frame goes to the cluster MAC, its packet to a shared address. It carries padding as an IP option, by which the rules
-//! distinguish it from a client's. Its payload is `count (1) | authentication (16), once for each accepted secret | content`. The
-//! authentication is keyed BLAKE3 over the content.
+//! The frame is addressed to the cluster MAC and the packet to a VIP. A padding IP option lets the ruleset distinguish
+//! it from client traffic. The payload is `count (1) | authentication (16), once for each accepted secret | content`,
+//! where the authentication tag is a keyed BLAKE3 hash of the content.
 //!
-//! A probe names the incarnation of its sender, and the time by the sender's clock. A receiver refuses probes of another
-//! incarnation than the one in the sender's reports, probes that are no later than the last one, and probes that took seconds
-//! longer than others. So a recorded probe does not count.
+//! A probe contains the sender's incarnation and a timestamp from the sender's clock. To prevent replays, a receiver
+//! rejects a probe if its incarnation differs from the one in the sender's reports, if it is not newer than the
+//! previous probe, or if it took seconds longer to arrive than other probes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -20,7 +21,7 @@ use crate::config::secret::Key;
 
 const UDP: usize = 8;
 const IPPROTO_UDP: u8 = 17;
-/// Number of the header with destination options (RFC 8200, 4.6).
+/// Protocol number of the IPv6 Destination Options header (RFC 8200, 4.6).
 const IPPROTO_DSTOPTS: u8 = 60;
 const HOPS: u8 = 64;
 
@@ -31,18 +32,18 @@ pub struct Probe {
     pub host: String,
     /// Incarnation of the sender.
     pub incarnation: u64,
-    /// Time of sending, in milliseconds of the sender's clock.
+    /// Send time in milliseconds, according to the sender's clock.
     pub sent_ms: u64,
-    /// Whether the probe went to an IPv6 address.
+    /// Whether the probe was sent to an IPv6 address.
     pub v6: bool,
-    /// Number of the probe in its agent's run, from 1, for each IP version. It follows the other fields, where earlier releases
-    /// ignore it; their own probes have none.
+    /// Sequence number, starting at 1 for each agent run and IP version. It is encoded after the other fields so that
+    /// earlier releases ignore it. Probes from those releases have no sequence number.
     #[serde(skip)]
     pub number: Option<u32>,
 }
 
 impl Probe {
-    /// Returns the probe as bytes, authenticated under each secret.
+    /// Encodes the probe with one authentication tag per secret.
     pub fn sign(&self, keys: &[Key]) -> Vec<u8> {
         let content = postcard::to_extend(&(self, self.number), Vec::new()).unwrap_or_default();
         let mut bytes = vec![keys.len() as u8];
@@ -53,7 +54,7 @@ impl Probe {
         bytes
     }
 
-    /// Reads a probe from a datagram, if it was made with one of our secrets.
+    /// Decodes a probe from a datagram. Returns `None` unless it was signed with one of our secrets.
     pub fn verify(bytes: &[u8], keys: &[Key]) -> Option<Self> {
         let (count, rest) = bytes.split_first()?;
         let (found, content) = rest.split_at_checked(usize::from(*count) * size_of::<Mac>())?;
@@ -72,7 +73,7 @@ fn authentication(key: &Key, content: &[u8]) -> Mac {
     mac(&blake3::keyed_hash(&key, content))
 }
 
-/// Builds the frame with a datagram from one address to another; none if their IP versions differ.
+/// Builds an Ethernet frame containing a UDP datagram. Returns `None` if `from` and `to` have different IP versions.
 pub fn frame(macs: ([u8; 6], [u8; 6]), from: IpAddr, to: IpAddr, port: u16, said: &[u8]) -> Option<Vec<u8>> {
     let mut udp = vec![0; UDP + said.len()];
     let length = udp.len() as u16;
@@ -96,12 +97,12 @@ pub fn frame(macs: ([u8; 6], [u8; 6]), from: IpAddr, to: IpAddr, port: u16, said
     Some([&destination[..], &source, &ethertype, &header, &udp].concat())
 }
 
-/// Builds the IPv4 header, with four bytes of padding as option (RFC 791, 3.1: no operation).
+/// Builds the IPv4 header, padded with four No Operation options (RFC 791, 3.1).
 fn header4(from: Ipv4Addr, to: Ipv4Addr, length: u16) -> Vec<u8> {
     const LENGTH: u16 = 24;
     let mut header = vec![0x46, 0];
     header.extend_from_slice(&(LENGTH + length).to_be_bytes());
-    // Do not fragment.
+    // Set the Don't Fragment flag.
     header.extend_from_slice(&[0, 0, 0x40, 0, HOPS, IPPROTO_UDP, 0, 0]);
     header.extend_from_slice(&from.octets());
     header.extend_from_slice(&to.octets());
@@ -123,7 +124,7 @@ fn header6(from: Ipv6Addr, to: Ipv6Addr, length: u16) -> Vec<u8> {
     header
 }
 
-/// Whether a frame has the form of a probe.
+/// Returns whether a frame looks like a probe.
 pub fn is_one(frame: &[u8]) -> bool {
     match frame.get(12..14) {
         Some([0x08, 0x00]) => frame.get(14) == Some(&0x46),
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn probes_with_a_number_and_without_one_are_read_on_both_sides() {
+    fn sequence_number_is_compatible_with_earlier_releases() {
         let earlier = ("h1", 7u64, 1234u64, false);
         let content = postcard::to_extend(&earlier, Vec::new()).unwrap();
         let signed = [&[1], &authentication(&key(1), &content)[..], &content].concat();
@@ -157,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_is_opened_with_any_secret_that_it_was_sealed_with() {
+    fn probe_verifies_with_any_signing_secret() {
         let signed = probe().sign(&[key(1), key(2)]);
         for keys in [&[key(1)][..], &[key(2)], &[key(3), key(2)]] {
             assert_eq!(Probe::verify(&signed, keys), Some(probe()));
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_bit_is_noticed() {
+    fn rejects_any_flipped_bit() {
         let signed = probe().sign(&[key(1)]);
         for bit in 0..signed.len() * 8 {
             let mut forged = signed.clone();
@@ -180,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn both_headers_are_as_long_as_they_say() {
+    fn ipv4_and_ipv6_length_fields_are_correct() {
         let macs = ([2; 6], [3; 6]);
         for (from, to) in [("192.0.2.1", "192.0.2.53"), ("2001:db8::1", "2001:db8::53")] {
             let frame = frame(macs, from.parse().unwrap(), to.parse().unwrap(), 7946, b"said").unwrap();

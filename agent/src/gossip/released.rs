@@ -1,4 +1,4 @@
-//! Messages recorded from the released program (0.1.0), read by this one.
+//! Tests that this version can read messages recorded from release 0.1.0.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use crate::config::secret::Secrets;
 use onemac_decisions::exchange::{Exchange, Via};
 use onemac_decisions::message::Message;
 
-/// Secret of the recorded cluster: hosts h1 and h2.
+/// Secret of the recorded cluster, which consists of hosts h1 and h2.
 const SECRET: &str = "1ba24460eae7ed167cdf1fde4753d1de4c3b5e3e0d9333c9147b4f8be30615fa";
 
-/// Frames of h1 on the service wire: a heartbeat with its body, and a later one without.
+/// Frames that h1 sent on the service network. The first heartbeat includes a report body, and the later one does not.
 const FRAMES: [&str; 2] = [
     "ffffffffffffc692ec9f66a488b5010d5fe88b602d8842d0eedeac6fafa26a2107029abb4a9ca20100000c00000000000000\
     02683101143157bef5f5640300020021004a35adbbf6ad2afc0194c3a9dcdda0b76c0268319af7aae2a934009d4b7e6b12cc\
@@ -32,7 +32,7 @@ fn bytes(digits: &str) -> Vec<u8> {
 }
 
 #[test]
-fn its_frames_are_authentic_and_its_reports_are_read() {
+fn verifies_and_decodes_frames_from_first_release() {
     let keys = Secrets::parse(SECRET).unwrap().keys();
     let key = blake3::derive_key("onemac 2026-11 reports on the service wire", &keys[0].gossip);
     let mut exchange = Exchange::new("h2", [7; 8], Duration::from_millis(100), Time::from_millis(1));
@@ -47,7 +47,7 @@ fn its_frames_are_authentic_and_its_reports_are_read() {
         assert_eq!(heard.report.state, HostState::Serving);
         assert!(heard.report.view.is_some());
         assert!(heard.acknowledged.is_some());
-        // A host of 0.1.0 adds nothing to its reports, and the core learns that once.
+        // Reports from 0.1.0 have no extension fields, and the core is notified of that only once.
         assert_eq!(received.more.map(|more| more.0.speaks), (seq == 12).then_some(7));
     }
 }

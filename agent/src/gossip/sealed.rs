@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::peer_message::PeerMessage;
 
-/// The first protocol whose hosts can decrypt.
+/// The first protocol version that supports encrypted messages.
 pub const PROTOCOL: u8 = 9;
 
 /// An encrypted [`PeerMessage`].
@@ -20,7 +20,7 @@ pub struct Sealed {
 }
 
 impl Sealed {
-    /// Encrypts a message; `None` if OpenSSL or the system's random numbers fail.
+    /// Encrypts a message. Returns `None` if OpenSSL or the system random number generator fails.
     pub fn new(message: &PeerMessage, secret: &[u8; 32]) -> Option<Self> {
         let (nonce, mut tag): ([u8; 12], _) = (crate::util::random::bytes().ok()?, [0; 16]);
         let ciphertext =
@@ -29,7 +29,7 @@ impl Sealed {
         Some(Sealed { nonce, tag, ciphertext })
     }
 
-    /// Decrypts the message; `None` if it was encrypted with another secret.
+    /// Decrypts the message. Returns `None` if it was encrypted with a different secret.
     pub fn open(&self, secret: &[u8; 32]) -> Option<PeerMessage> {
         let Sealed { nonce, tag, ciphertext } = self;
         let plain =
