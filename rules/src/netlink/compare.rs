@@ -1,4 +1,4 @@
-//! Compares the wanted tables with those found in the kernel.
+//! Compares the desired tables with the ones found in the kernel.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::model::*;
 
-/// Elements named in one difference; the rest is counted.
+/// Maximum number of elements listed in one difference. The rest are only counted.
 const ELEMENTS_SHOWN: usize = 8;
 
 struct Comparison {
@@ -19,13 +19,13 @@ struct Comparison {
     differences: Vec<Difference>,
 }
 
-/// The difference for a table of ours that is not wanted.
+/// Returns the difference for one of our tables that exists but should not.
 pub(super) fn superfluous(home: Home<'_>) -> Difference {
     let table = format!("table {home}");
     Difference { place: table.clone(), wanted: None, found: Some(table) }
 }
 
-/// All differences between the wanted table and the found one.
+/// Returns all differences between the desired table and the one found in the kernel.
 pub(super) fn table(wanted: &Table, found: Option<&Found>) -> Result<Vec<Difference>, Error> {
     let place = format!("table {}", Home::from(wanted));
     let mut comparison = Comparison { family: wanted.family, place: place.clone(), differences: Vec::new() };
@@ -104,7 +104,7 @@ impl Comparison {
                     changed_from.push(element.to_nft());
                     changed_to.push(element.key.to_nft() + &show_data(&found));
                 }
-                // A timed element may have expired.
+                // An element with a timeout may have expired.
                 None if element.timeout.is_some() => {}
                 None => missing.push(element.to_nft()),
             }
@@ -149,8 +149,8 @@ impl Comparison {
 
         let expected = |rule: &Rule| expected(self.family, rule);
         let codes: Vec<FoundRule> = wanted.rules.iter().map(expected).collect::<Result<_, _>>()?;
-        // Equal rules at the beginning and at the end are left out, so that one rule that is missing in the middle is
-        // one difference.
+        // Skip the common prefix and suffix, so that a single rule missing from the middle is reported as a single
+        // difference.
         let head = codes.iter().zip(&found.rules).take_while(|(a, b)| a == b).count();
         let tail = codes[head..]
             .iter()
@@ -169,7 +169,7 @@ impl Comparison {
     }
 }
 
-/// The hook of a chain in words.
+/// Formats the hook of a desired chain.
 pub(super) fn hook(chain: &Chain) -> String {
     chain.hook.as_ref().map_or("no hook".into(), |h| {
         format!(
@@ -182,7 +182,7 @@ pub(super) fn hook(chain: &Chain) -> String {
     })
 }
 
-/// The hook of a found chain in words.
+/// Formats the hook of a chain found in the kernel.
 pub(super) fn found_hook(chain: &FoundChain) -> String {
     chain.hook.as_ref().map_or("no hook".into(), |h| {
         format!(
@@ -192,7 +192,7 @@ pub(super) fn found_hook(chain: &FoundChain) -> String {
     })
 }
 
-/// Whether a found set is declared as wanted; its elements do not matter.
+/// Whether a set found in the kernel has the desired declaration. Its elements are ignored.
 pub(super) fn is_declared(wanted: &Set, found: &FoundSet) -> bool {
     let wanted_data = wanted.data.map_or(0, |kind| kind.number_and_len().0);
     wanted.key.number() == found.key_type
@@ -204,7 +204,7 @@ pub(super) fn is_declared(wanted: &Set, found: &FoundSet) -> bool {
         && wanted.userdata() == found.userdata
 }
 
-/// The default of a set's elements in milliseconds; none is zero.
+/// Returns the default timeout of a set's elements in milliseconds, or zero if there is none.
 fn timeout(set: &Set) -> u64 {
     match set.timeout {
         Timeout::All(after) => after.as_millis() as u64,
@@ -212,13 +212,13 @@ fn timeout(set: &Set) -> u64 {
     }
 }
 
-/// Whether the timeout is as wanted. The kernel rounds it to ticks, of which there are 100 to 1,000 in a second.
+/// Whether the set has the desired timeout. Allows for the kernel rounding it to jiffies (100 to 1,000 per second).
 fn has_timeout(set: &Set, found: Option<u64>) -> bool {
     let (wanted, found) = (timeout(set), found.unwrap_or(0));
     (wanted == 0) == (found == 0) && wanted.abs_diff(found) < 10
 }
 
-/// Whether a chain has the wanted rules already.
+/// Whether a chain already has the desired rules.
 pub(super) fn has_rules(family: Family, wanted: &Chain, found: Option<&FoundChain>) -> Result<bool, Error> {
     let Some(found) = found else { return Ok(wanted.rules.is_empty()) };
     let rules: Vec<FoundRule> =
@@ -226,21 +226,21 @@ pub(super) fn has_rules(family: Family, wanted: &Chain, found: Option<&FoundChai
     Ok(rules == found.rules)
 }
 
-/// The rule in the form in which it is read back.
+/// Converts a rule to the form in which it is read back from the kernel.
 fn expected(family: Family, rule: &Rule) -> Result<FoundRule, Error> {
     let code = rule
         .bytecode(family)
         .iter()
         .map(|code| {
             let expression = object::expression(code)?;
-            // SAFETY: the expression was just made.
+            // SAFETY: the expression was just created, so it is valid.
             Ok(unsafe { object::print(expression.as_ptr()) })
         })
         .collect::<Result<_, Error>>()?;
     Ok(FoundRule { code, userdata: rule.userdata() })
 }
 
-/// A found key as text, by the type of the set.
+/// Formats a key read from the kernel according to the set's key type.
 fn show_key(kind: KeyType, bytes: &[u8]) -> String {
     let number32 = || bytes.first_chunk().map(|b| u32::from_ne_bytes(*b));
     match kind {
@@ -260,7 +260,7 @@ fn show_key(kind: KeyType, bytes: &[u8]) -> String {
     .unwrap_or_else(|| crate::text::hex(bytes))
 }
 
-/// Whether a found element has the wanted data.
+/// Whether an element found in the kernel has the desired data.
 pub(super) fn is_same(wanted: Option<&Data>, found: &FoundElement) -> bool {
     let (verdict, data) = match wanted {
         None => (None, None),
@@ -271,7 +271,7 @@ pub(super) fn is_same(wanted: Option<&Data>, found: &FoundElement) -> bool {
     found.verdict == verdict && found.data == data
 }
 
-/// A key of eight bytes in the machine's order.
+/// Parses an 8-byte key in native byte order.
 fn number(key: &[u8]) -> Option<u64> {
     key.first_chunk().map(|bytes| u64::from_ne_bytes(*bytes))
 }

@@ -1,7 +1,8 @@
-//! The TCP connections and UDP sessions that conntrack knows, as the kernel dumps them (linux/netfilter/nfnetlink_conntrack.h).
+//! Lists the TCP connections and UDP sessions tracked by conntrack (see linux/netfilter/nfnetlink_conntrack.h).
 //!
-//! Callers wait until a slice has no connections left here, or delete entries that lead to lost real servers. The
-//! request itself makes the kernel load conntrack, so it is not for clusters without tracked services.
+//! Callers use this to wait until a slice has no connections left on this host, or to delete entries that point to
+//! failed real servers. The request itself makes the kernel load conntrack, so do not use it in clusters without
+//! tracked services.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -13,35 +14,35 @@ use nftnl::nftnl_sys::libc;
 use super::{Error, error::Object, socket::Socket};
 use crate::Protocol;
 
-/// A TCP connection from a client to a shared address, or a UDP session.
+/// A TCP connection or UDP session from a client to a VIP.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connection {
     /// TCP or UDP.
     pub protocol: Protocol,
-    /// The client.
+    /// Client address.
     pub client: IpAddr,
-    /// Its port.
+    /// Client port.
     pub client_port: u16,
-    /// The shared address; another one if the connection is forwarded for a client whose router this is.
+    /// The VIP, or another destination if this host is forwarding the connection as the client's router.
     pub vip: IpAddr,
     /// The port of the service.
     pub port: u16,
-    /// Address and port that answer: the shared ones, or those of the real server to which the connection is translated.
+    /// Source address and port of replies: those of the VIP, or of the real server if the connection is NATed to one.
     pub server: (IpAddr, u16),
-    /// Address and port to which the server sends its answers.
+    /// Address and port to which the server sends its replies.
     pub answered: (IpAddr, u16),
-    /// How far the connection is, as conntrack sees it; none for a session.
+    /// TCP state according to conntrack, or `TcpState::None` for a UDP session.
     pub state: TcpState,
-    /// Whether this host has answered.
+    /// Whether this host has replied.
     pub replied: bool,
-    /// Time since conntrack first saw it; `None` if conntrack does not keep the time
+    /// Time since conntrack first saw the connection, or `None` if timestamps are disabled
     /// (`net.netfilter.nf_conntrack_timestamp`).
     pub age: Option<Duration>,
 }
 
 impl Connection {
-    /// Returns the connection if it is to one of these addresses. If conntrack saw a packet of the server first, both
-    /// ends are swapped back.
+    /// Returns the connection if its destination is one of `vips`. If conntrack saw a packet from the server first, the
+    /// endpoints are swapped so that the client is the originator.
     fn asking_at(self, vips: &[IpAddr]) -> Option<Self> {
         if vips.contains(&self.vip) {
             return Some(self);
@@ -58,7 +59,7 @@ impl Connection {
         })
     }
 
-    /// Whether both ends may still use the connection: it was answered, and is neither closed nor in TIME_WAIT.
+    /// Whether the connection may still be in use: it has seen a reply and is neither closed nor in TIME_WAIT.
     pub fn is_live(&self) -> bool {
         self.replied && !matches!(self.state, TcpState::TimeWait | TcpState::Close)
     }
@@ -79,7 +80,7 @@ pub enum TcpState {
     Close,
     /// Both ends have sent a SYN.
     SynSent2,
-    /// A number that this program does not know.
+    /// An unrecognised state number.
     Unknown(u8),
 }
 
@@ -114,7 +115,7 @@ const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
 const CTA_PROTOINFO: u16 = 4;
 const CTA_TIMESTAMP: u16 = 20;
-/// Attributes within these.
+/// Attributes nested inside the ones above.
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
 const CTA_IP_V4_SRC: u16 = 1;
@@ -127,16 +128,16 @@ const CTA_PROTO_DST_PORT: u16 = 3;
 const CTA_PROTOINFO_TCP: u16 = 1;
 const CTA_PROTOINFO_TCP_STATE: u16 = 1;
 const CTA_TIMESTAMP_START: u16 = 1;
-/// IPS_SEEN_REPLY of linux/netfilter/nf_conntrack_common.h.
+/// IPS_SEEN_REPLY from linux/netfilter/nf_conntrack_common.h.
 const SEEN_REPLY: u32 = 1 << 1;
 
 const IPPROTO_TCP: u8 = 6;
 const IPPROTO_UDP: u8 = 17;
 
-/// struct nfgenmsg, before the attributes: family, version, resource.
+/// Size of `struct nfgenmsg` (family, version, resource ID), which precedes the attributes.
 const NFGENMSG: usize = 4;
 
-/// Asks the kernel for all connections to these addresses; with `others` for those to any address.
+/// Queries the kernel for all connections to `vips`, or to any address if `others` is set.
 pub(super) fn connections(
     socket: &mut Socket,
     vips: &[IpAddr],
@@ -144,7 +145,7 @@ pub(super) fn connections(
 ) -> Result<Vec<Connection>, Error> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut found = Vec::new();
-    // Both families.
+    // Dump both IPv4 and IPv6.
     let nfgenmsg = [libc::AF_UNSPEC as u8, 0, 0, 0];
     socket.dump("list the connections", Object::Conntrack, GET, &nfgenmsg, &mut |payload| {
         let entry = payload.get(NFGENMSG..).and_then(|attributes| connection(attributes, now));
@@ -158,17 +159,17 @@ pub(super) fn connections(
 /// A real server whose conntrack entries are to be deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lost {
-    /// Its address.
+    /// Address of the server.
     pub address: IpAddr,
-    /// Its port; `None` for the port to which the client has sent.
+    /// Port of the server, or `None` if it is the port that the client connected to.
     pub port: Option<u16>,
-    /// Whether established TCP connections go too, because the server is gone. Else only datagrams and connections that
-    /// it has not answered go.
+    /// Whether to delete established TCP connections too, because the server is down. Otherwise only UDP sessions and
+    /// unreplied connections are deleted.
     pub all: bool,
 }
 
-/// Deletes the conntrack entries that lead from these addresses to those servers, so that the clients' next packets get
-/// a server anew; returns the number of entries.
+/// Deletes the conntrack entries that map `vips` to `servers`, so that a server is selected again for each client's
+/// next packet. Returns the number of deleted entries.
 pub(super) fn let_go(socket: &mut Socket, vips: &[IpAddr], servers: &[Lost]) -> Result<usize, Error> {
     let mut found = Vec::new();
     let nfgenmsg = [libc::AF_UNSPEC as u8, 0, 0, 0];
@@ -180,7 +181,7 @@ pub(super) fn let_go(socket: &mut Socket, vips: &[IpAddr], servers: &[Lost]) -> 
         let len = (4 + original.len()) as u16;
         let header = [len.to_ne_bytes(), (CTA_TUPLE_ORIG | NESTED).to_ne_bytes()].concat();
         let message = [&[*family, 0, 0, 0], &header[..], original].concat();
-        // An entry that has expired meanwhile is no error.
+        // It is not an error if the entry has expired in the meantime.
         socket.tell(
             "delete the conntrack entry of a real server's client",
             Object::Conntrack,
@@ -191,7 +192,7 @@ pub(super) fn let_go(socket: &mut Socket, vips: &[IpAddr], servers: &[Lost]) -> 
     Ok(found.len())
 }
 
-/// Returns the original direction of an entry that leads from one of these addresses to one of those servers and is to go.
+/// Returns the original-direction tuple of an entry if it maps one of `vips` to one of `servers` and should be deleted.
 fn sent_to(entry: &[u8], vips: &[IpAddr], servers: &[Lost]) -> Option<Vec<u8>> {
     let (original, reply) = (attribute(entry, CTA_TUPLE_ORIG)?, attribute(entry, CTA_TUPLE_REPLY)?);
     let to_vip = vips.contains(&address(original, CTA_IP_V4_DST, CTA_IP_V6_DST)?);
@@ -208,7 +209,7 @@ fn sent_to(entry: &[u8], vips: &[IpAddr], servers: &[Lost]) -> Option<Vec<u8>> {
     goes.then(|| original.to_vec())
 }
 
-/// The TCP connection or UDP session that an entry is about, if it is about one.
+/// Parses a conntrack entry. Returns `None` unless it describes a TCP connection or UDP session.
 fn connection(attributes: &[u8], now: Duration) -> Option<Connection> {
     let original = attribute(attributes, CTA_TUPLE_ORIG)?;
     let protocol = attribute(original, CTA_TUPLE_PROTO)?;
@@ -238,12 +239,12 @@ fn connection(attributes: &[u8], now: Duration) -> Option<Connection> {
         ),
         state: state.map_or(TcpState::None, TcpState::from),
         replied: u32::from_be_bytes(status.try_into().ok()?) & SEEN_REPLY != 0,
-        // If the clock was set back meanwhile, the age is zero.
+        // The age is zero if the clock has since been set back.
         age: started.map(|ns| now.saturating_sub(Duration::from_nanos(ns))),
     })
 }
 
-/// An address of one direction of a connection.
+/// Extracts an address from a conntrack tuple.
 fn address(tuple: &[u8], v4: u16, v6: u16) -> Option<IpAddr> {
     let addresses = attribute(tuple, CTA_TUPLE_IP)?;
     match attribute(addresses, v4) {
@@ -252,17 +253,17 @@ fn address(tuple: &[u8], v4: u16, v6: u16) -> Option<IpAddr> {
     }
 }
 
-/// A port of one direction.
+/// Extracts a port from a conntrack tuple.
 fn port(tuple: &[u8], kind: u16) -> Option<u16> {
     let protocol = attribute(tuple, CTA_TUPLE_PROTO)?;
     Some(u16::from_be_bytes(attribute(protocol, kind)?.try_into().ok()?))
 }
 
-/// The first attribute of that type: a list of (length with these four bytes, type, value), each filled up
-/// to a multiple of four.
+/// Returns the value of the first attribute of the given type. Each attribute consists of a length (which includes the
+/// 4-byte header), a type and a value, padded to a multiple of four bytes.
 fn attribute(mut list: &[u8], kind: u16) -> Option<&[u8]> {
     const HEADER: usize = 4;
-    // NLA_F_NESTED and NLA_F_NET_BYTEORDER stand in the same field.
+    // Masks out NLA_F_NESTED and NLA_F_NET_BYTEORDER, which share the type field.
     const TYPE: u16 = 0x3fff;
     loop {
         let (head, _) = list.split_first_chunk::<HEADER>()?;
@@ -282,7 +283,7 @@ mod tests {
 
     use super::*;
 
-    // As Linux 6.18 sent them, without the header.
+    // Captured from Linux 6.18, with the header removed.
     const ESTABLISHED4: &str = "340001801400018008000100c000026508000200c00002351c0002800500010006000000060002009747000006000300 \
          00070000340002801400018008000100c000023508000200c00002651c00028005000100060000000600020000070000 \
          0600030097470000080003000000000e080008000000000008000c00114bdafe08000b0000000001080007000006977f \
@@ -300,12 +301,12 @@ mod tests {
         digits.chunks(2).map(|d| u8::from_str_radix(str::from_utf8(d).unwrap(), 16).unwrap()).collect()
     }
 
-    /// Start of the first recorded connection, and a minute later.
+    /// Start time of the first captured connection, and the time one minute later.
     const START: Duration = Duration::from_nanos(0x18e9_bcbd_d460_3c55);
     const NOW: Duration = Duration::from_secs(START.as_secs() + 60);
 
     #[test]
-    fn recorded_entries_are_read() {
+    fn parses_captured_entries() {
         let established = Connection {
             protocol: Protocol::Tcp,
             client: "192.0.2.101".parse().unwrap(),
@@ -328,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_its_server_took_up_is_its_client_s() {
+    fn swaps_endpoints_when_server_packet_was_seen_first() {
         let [client, vip, server]: [IpAddr; 3] =
             ["198.51.100.7", "192.0.2.53", "10.0.0.1"].map(|address| address.parse().unwrap());
         let plain = connection(&bytes(ESTABLISHED4), NOW).unwrap();
@@ -349,17 +350,17 @@ mod tests {
     }
 
     #[test]
-    fn age_needs_a_clock_that_was_kept_and_not_set_back() {
+    fn age_handles_missing_timestamp_and_clock_step_back() {
         let entry = bytes(ESTABLISHED4);
         assert_eq!(connection(&entry, START / 2).unwrap().age, Some(Duration::ZERO));
-        // Without the last attribute, the time stamp.
+        // Cut off the last attribute, which is the timestamp.
         assert_eq!(connection(&entry[..entry.len() - 16], NOW).unwrap().age, None);
     }
 
     #[test]
-    fn what_was_never_answered_is_no_connection() {
+    fn unreplied_connection_is_not_live() {
         let mut entry = bytes(ESTABLISHED4);
-        // Behind two tuples and a header, the last of four bytes.
+        // Offset of the last of the four status bytes, which follow two tuples and an attribute header.
         let status = 2 * 52 + 4 + 3;
         assert_eq!(entry[status], 14);
         entry[status] &= !(SEEN_REPLY as u8);
@@ -367,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_other_protocols_and_pieces_of_entries_are_not_misread() {
+    fn handles_other_protocols_and_truncated_entries() {
         let entry = bytes(ESTABLISHED4);
         let mut other = entry.clone();
         let protocol = 4 + 20 + 4 + 4;
@@ -386,9 +387,9 @@ mod tests {
         }
     }
 
-    /// A client that connects to a server just as it dies would ask it again and again.
+    /// Otherwise a client that connects just as the server fails would keep retrying the same server.
     #[test]
-    fn an_ill_server_loses_what_it_has_not_answered_and_one_that_is_gone_loses_all() {
+    fn deletes_established_entries_only_when_server_is_down() {
         let mut entry = bytes(ESTABLISHED4);
         let vip: IpAddr = "192.0.2.53".parse().unwrap();
         let goes = |entry: &[u8], address, all| {
@@ -400,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn live_is_what_may_go_on() {
+    fn only_close_and_time_wait_are_not_live() {
         let entry = bytes(ESTABLISHED4);
         let state = entry.len() - 16 - 40 + 4;
         let live: Vec<u8> = (0..10)
@@ -416,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_entries() {
+    fn corrupt_entries_do_not_panic() {
         let samples = Samples::of([ESTABLISHED4, TIME_WAIT6].map(bytes));
         let vip = "192.0.2.53".parse().unwrap();
         damage::hand("entries of conntrack", &samples, |entry| {

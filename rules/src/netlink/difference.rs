@@ -1,15 +1,17 @@
-//! One difference between the wanted and the found rules.
+//! A difference between the desired and the installed rules.
 
 use std::fmt;
 
-/// One way in which the kernel's table is not as wanted.
+/// One way in which the kernel's table differs from the desired table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
-    /// Place in the order of `nft list ruleset`: "table netdev onemac, chain ingress, rule 3".
+    /// Location of the difference, in the order used by `nft list ruleset`, e.g. "table netdev onemac, chain ingress,
+    /// rule 3".
     pub place: String,
-    /// The wanted object as nft text; `None` if there should be none.
+    /// The desired object in nft syntax, or `None` if it should not exist.
     pub wanted: Option<String>,
-    /// The found object, as nft text if it is ours and as kernel expressions if not; `None` if there is none.
+    /// The object found in the kernel, or `None` if it is missing. Our own objects are shown in nft syntax, others as
+    /// kernel expressions.
     pub found: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Errors of requests to the kernel, with advice.
+//! Errors from requests to the kernel, with advice on how to fix them.
 
 use std::io;
 
@@ -6,7 +6,7 @@ use nix::errno::Errno;
 
 use super::Difference;
 
-/// A step that failed: what was tried, on which object, and what to do next.
+/// A failed operation. Describes what was attempted, on which object, and what to do next.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -16,53 +16,53 @@ pub enum Error {
          (module nfnetlink)"
     )]
     Open(#[source] io::Error),
-    /// An option of the socket cannot be set.
+    /// A socket option cannot be set.
     #[error("cannot set {option} on the netfilter netlink socket: {errno}")]
     SocketOption {
         /// Name of the option.
         option: &'static str,
-        /// The kernel's answer.
+        /// The error returned by the kernel.
         errno: Errno,
     },
-    /// The kernel wants a privilege that the process does not have.
+    /// The process lacks a required privilege.
     #[error("cannot {what}: not permitted; run as root or with CAP_NET_ADMIN in this network namespace")]
     NotPermitted {
-        /// The step.
+        /// The operation that failed.
         what: String,
     },
-    /// The service device is not there.
+    /// The service interface does not exist.
     #[error("there is no interface \"{device}\"; set `interface` of this host to an existing one")]
     NoDevice {
-        /// Its name.
+        /// Name of the interface.
         device: String,
     },
-    /// The service device is down: it carries no frames, so no renewals either.
+    /// The service interface is down, so lease renewal frames cannot be sent on it.
     #[error("cannot renew the lease: interface \"{device}\" is down; run `ip link set {device} up`")]
     DeviceDown {
-        /// Its name.
+        /// Name of the interface.
         device: String,
     },
-    /// The lease that the last renewal left in the kernel is gone.
+    /// The lease written by the last renewal is no longer in the kernel.
     #[error(
         "another program has removed the lease from the nftables rules, perhaps by loading a saved ruleset"
     )]
     LeaseRemoved,
-    /// The kernel does not know the hook, expression or set type.
+    /// The kernel does not support the hook, expression or set type.
     #[error("cannot {what}: {errno}; {needs}")]
     Unsupported {
-        /// The step.
+        /// The operation that failed.
         what: String,
-        /// The kernel's answer.
+        /// The error returned by the kernel.
         errno: Errno,
-        /// Feature that the kernel must have.
+        /// The required kernel feature.
         needs: &'static str,
     },
-    /// The kernel refused a step of the transaction; nothing of the transaction was done.
+    /// The kernel rejected a step of the transaction, so none of the transaction was applied.
     #[error("cannot {what}: {errno}; nothing was changed; {advice}")]
     Rejected {
-        /// The first step that was refused.
+        /// The first step that was rejected.
         what: String,
-        /// The kernel's answer.
+        /// The error returned by the kernel.
         errno: Errno,
         /// Advice for the user.
         advice: &'static str,
@@ -70,40 +70,40 @@ pub enum Error {
     /// The request cannot be sent.
     #[error("cannot send \"{what}\" to the kernel: {source}")]
     Send {
-        /// The request.
+        /// Description of the request.
         what: String,
-        /// The cause.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The answer cannot be received.
+    /// The reply cannot be received.
     #[error("cannot receive the kernel's reply to \"{what}\": {source}")]
     Receive {
-        /// The request.
+        /// Description of the request.
         what: String,
-        /// The cause.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The answers did not fit into the receive buffer.
+    /// The replies overflowed the receive buffer.
     #[error(
         "the kernel's replies to \"{what}\" were lost, so the result is unknown; the rules must be verified"
     )]
     Lost {
-        /// The request.
+        /// Description of the request.
         what: String,
     },
-    /// The kernel did not answer.
+    /// The kernel did not reply.
     #[error("the kernel did not reply to \"{what}\", so the result is unknown")]
     NoAnswer {
-        /// The request.
+        /// Description of the request.
         what: String,
     },
-    /// The kernel's answer could not be parsed.
+    /// The kernel's reply could not be parsed.
     #[error("cannot parse the kernel's reply to \"{what}\"; libnftnl may be too old for this kernel")]
     Unreadable {
-        /// The request.
+        /// Description of the request.
         what: String,
     },
-    /// Others commit faster than the ruleset can be read.
+    /// Other processes are changing the ruleset faster than it can be read.
     #[error(
         "the nftables ruleset changed while it was being read, {attempts} times in a row; find the program \
          that changes it with `nft monitor`"
@@ -112,7 +112,7 @@ pub enum Error {
         /// Number of attempts.
         attempts: u32,
     },
-    /// The kernel accepted the ruleset, but something else was read back.
+    /// The kernel accepted the ruleset, but the rules read back differ from it.
     #[error(
         "the nftables rules differ from those that were just installed: {}; another program may manage \
          tables with the same name (`nft monitor` shows which)",
@@ -122,19 +122,19 @@ pub enum Error {
         /// All differences.
         differences: Vec<Difference>,
     },
-    /// A change from or to services that are not the installed ones.
+    /// The change refers to a service that is not installed.
     #[error(
         "cannot change the slices of service \"{service}\", which has no rules installed; the rules must be \
          reinstalled"
     )]
     OtherServices {
-        /// Its name.
+        /// Name of the service.
         service: String,
     },
     /// A name that cannot be passed to the kernel.
     #[error("\"{name}\" is not a valid nftables name: it contains a zero byte or is too long")]
     BadName {
-        /// The name.
+        /// The invalid name.
         name: String,
     },
 }
@@ -147,7 +147,7 @@ fn first(differences: &[Difference]) -> String {
     }
 }
 
-/// Kind of object that a step is about; it decides which advice fits an errno.
+/// The kind of object that a step operates on. Used to choose the right advice for an errno.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Object {
     Batch,
@@ -162,7 +162,7 @@ pub(crate) enum Object {
     Conntrack,
 }
 
-/// The error for a step that the kernel refused.
+/// Builds the error for a step that the kernel rejected.
 pub(crate) fn refused(object: Object, what: String, errno: Errno) -> Error {
     let not_there = matches!(errno, Errno::EOPNOTSUPP | Errno::ENOENT | Errno::EAFNOSUPPORT);
     match (object, errno) {
@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_refusal_says_what_to_do() {
+    fn kernel_errors_include_advice() {
         for (object, errno, says) in [
             (Object::Batch, Errno::EPERM, "CAP_NET_ADMIN"),
             (Object::Batch, Errno::EOPNOTSUPP, "module nf_tables"),

@@ -1,6 +1,6 @@
-//! Frames of our own that a rule at egress turns into elements of a set and drops.
+//! Sends control frames, which an egress rule turns into set elements and then drops.
 //!
-//! Unlike a transaction this takes no lock and delays no other program.
+//! Unlike a transaction, this takes no lock and does not delay other processes.
 
 use std::{ops::Range, os::fd::AsRawFd};
 
@@ -14,32 +14,32 @@ use socket2::{Domain, Socket as RawSocket, Type};
 use super::{Error, Netfilter, device_index};
 use crate::model::MacAddr;
 
-/// The ethertype of the frames, IEEE 802's first one for local experiments: no rule tests it, but a frame that ever
-/// leaves this host is not mistaken for another protocol.
+/// EtherType of the frames: IEEE 802 Local Experimental EtherType 1. No rule matches on it, but it ensures that a frame
+/// that does leave the host is not mistaken for another protocol.
 const ETHERTYPE: u16 = 0x88b5;
 
-/// State kept from one sending of frames to the next.
+/// State that is kept between batches of frames.
 #[derive(Default)]
 pub(crate) struct Frames {
-    /// Socket, opened for the first frame.
+    /// The socket, opened lazily for the first frame.
     socket: Option<RawSocket>,
-    /// Name and index of the last device: each look-up of the index takes a socket.
+    /// Name and index of the most recently used interface. Cached because each index lookup opens a socket.
     device: Option<(String, u32)>,
-    /// Elements that are certainly in the set, by the sender's numbers. A commit of ours empties this.
+    /// Elements known to be in the set, in the sender's numbering. Cleared whenever we commit a transaction.
     pub stood: Range<u64>,
 }
 
-/// Way in which elements were added to a set.
+/// How elements were added to a set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewed {
-    /// By frames of our own.
+    /// By sending control frames.
     ByPackets,
-    /// By a transaction: elements had to be removed as well, or frames did not have the wanted effect.
+    /// By a transaction, because elements also had to be removed or the frames did not have the desired effect.
     ByCommit,
 }
 
 impl Netfilter {
-    /// Sends frames by a device, for a rule at egress to drop; returns whether all were dropped.
+    /// Sends frames on an interface, where an egress rule is expected to drop them. Returns whether all were dropped.
     pub(crate) fn send_frames(
         &mut self,
         device: &str,
@@ -53,7 +53,7 @@ impl Netfilter {
         let to = link_address(index, mac.0);
         let socket = match &self.frames.socket {
             Some(socket) => socket,
-            // Without a protocol the socket receives nothing.
+            // A packet socket without a protocol receives nothing.
             None => match RawSocket::new(Domain::PACKET, Type::DGRAM, None) {
                 Ok(socket) => self.frames.socket.insert(socket),
                 Err(_) => return Ok(false),
@@ -61,14 +61,14 @@ impl Netfilter {
         };
         for frame in frames {
             match sendto(socket.as_raw_fd(), &frame, &to, MsgFlags::MSG_DONTWAIT) {
-                // The kernel's error for a frame that a rule at egress has dropped.
+                // The kernel returns this error when an egress rule drops the frame.
                 Err(Errno::ENOBUFS) => {}
                 Err(Errno::ENETDOWN) => return Err(Error::DeviceDown { device: device.into() }),
-                // A frame that has left found no rule.
+                // If the frame was actually sent, no rule matched it.
                 Ok(_) | Err(_) => return Ok(false),
             }
         }
-        // Kept only after success: after an error the device may be another one.
+        // Cache the index only on success, because an error may mean that the interface was replaced.
         self.frames.device = Some((device.to_owned(), index));
         Ok(true)
     }
@@ -88,6 +88,6 @@ fn link_address(index: u32, mac: [u8; 6]) -> LinkAddr {
     let len = size_of_val(&raw) as u32;
     // SAFETY: `raw` is an initialised sockaddr_ll, lives through the call, and `len` is its size.
     let address = unsafe { LinkAddr::from_raw((&raw const raw).cast(), Some(len)) };
-    // Made of a sockaddr_ll right above, so it is one.
+    // Cannot fail, because the address was built from a valid sockaddr_ll just above.
     address.unwrap_or_else(|| unreachable!("AF_PACKET address"))
 }

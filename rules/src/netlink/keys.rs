@@ -1,11 +1,11 @@
-//! Converts keys of sets to and from the bytes that the kernel compares.
+//! Converts set keys to and from the bytes that the kernel compares.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::object::RawElement;
 use crate::model::*;
 
-/// Elements in the kernel's form.
+/// Converts elements to the kernel's representation.
 pub(crate) fn raw_elements(elements: &[Element], key: KeyType) -> Vec<RawElement> {
     let raw = |element: &Element| RawElement {
         key: raw_key(&element.key, key),
@@ -15,14 +15,14 @@ pub(crate) fn raw_elements(elements: &[Element], key: KeyType) -> Vec<RawElement
     elements.iter().map(raw).collect()
 }
 
-/// A part of a key, in as many registers as it needs.
+/// Pads part of a key to a whole number of registers.
 fn filled_up(bytes: &[u8]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     bytes.resize(bytes.len().next_multiple_of(4), 0);
     bytes
 }
 
-/// A key as the kernel compares it.
+/// Encodes a key as the bytes that the kernel compares.
 pub(crate) fn raw_key(key: &Key, kind: KeyType) -> Vec<u8> {
     let bytes = match key {
         Key::Ipv4(a) => a.octets().to_vec(),
@@ -45,9 +45,9 @@ pub(crate) fn raw_key(key: &Key, kind: KeyType) -> Vec<u8> {
     bytes
 }
 
-/// Address and port, of a key that consists of both and is as long as it must be for one IP version.
+/// Decodes an address and port key. Returns `None` if its length is wrong for both IPv4 and IPv6.
 pub(crate) fn client(key: &[u8]) -> Option<(IpAddr, u16)> {
-    // The port stands in the first half of its register.
+    // The port occupies the first half of its register.
     let (address, [high, low, _, _]) = key.split_last_chunk()?;
     let v4 = || Some(Ipv4Addr::from(<[u8; 4]>::try_from(address).ok()?).into());
     let v6 = || Some(Ipv6Addr::from(<[u8; 16]>::try_from(address).ok()?).into());

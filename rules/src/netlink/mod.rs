@@ -1,9 +1,9 @@
-//! Installs rulesets in the kernel, changes the elements of their sets, and reads them back. Their purpose is not known
-//! here.
+//! Installs rulesets in the kernel, updates their set elements, and reads them back. This module does not know what the
+//! rules are for.
 //!
-//! Every change is one transaction: a packet sees all of it or nothing. Only the project's own tables are
-//! ever named. Everything here is quick (it never waits for anything but the kernel's own work) and blocks
-//! the thread meanwhile; [`Netfilter`] is not `Send`, so give it a thread of its own.
+//! Every change is a single transaction, so a packet sees either all of it or none of it. Only onemac's own tables are
+//! ever referenced. All calls block the thread, but only briefly, because they wait for nothing except the kernel's own
+//! work. [`Netfilter`] is not `Send`, so give it a dedicated thread.
 
 mod commits;
 mod compare;
@@ -41,13 +41,13 @@ pub(crate) use self::{
 };
 use crate::model::*;
 
-/// Families of all tables that onemac may ever have made; [`Netfilter::remove`] removes them.
+/// All families in which onemac may ever have created a table. [`Netfilter::remove`] removes the tables in each.
 const FAMILIES: [Family; 3] = [Family::Netdev, Family::Inet, Family::Arp];
 
-/// Maximum number of reads, each started over because another program committed meanwhile.
+/// Maximum number of attempts at a read that keeps being interrupted by commits from other processes.
 const READ_ATTEMPTS: u32 = 10;
 
-/// The kernel's nf_tables in the network namespace in which it was opened.
+/// A connection to nf_tables in the network namespace in which it was opened.
 pub struct Netfilter {
     pub(crate) socket: Socket,
     pub(crate) commits: Commits,
@@ -57,55 +57,56 @@ pub struct Netfilter {
 }
 
 impl Netfilter {
-    /// Opens the socket. Needs no privilege; the first change does.
+    /// Opens the socket. This needs no privileges, but making changes does.
     pub fn open() -> Result<Self, Error> {
         Self::beside(Commits::default())
     }
 
-    /// Opens another connection, for another thread: a commit of one is no disturbance for the other.
+    /// Opens an additional connection for another thread. The connections share `commits`, so neither treats the
+    /// other's commits as external changes.
     pub fn beside(commits: Commits) -> Result<Self, Error> {
         Ok(Self { socket: Socket::open()?, commits, frames: Frames::default(), table: TABLE })
     }
 
-    /// Takes the tables of this name for ours, in place of [`TABLE`].
+    /// Uses `table` as the name of our tables instead of [`TABLE`].
     pub fn named(self, table: &'static str) -> Self {
         Self { table, ..self }
     }
 
-    /// Our table of a family.
+    /// Returns the identifier of our table in the given family.
     pub(crate) fn home(&self, family: Family) -> Home<'static> {
         Home { family, table: self.table }
     }
 
-    /// The count of transactions, for a connection [`beside`](Self::beside) this one.
+    /// Returns the transaction counter, to be passed to [`beside`](Self::beside) when opening another connection.
     pub fn commits(&self) -> Commits {
         self.commits.clone()
     }
 
-    /// Replaces our tables by these, then reads them back and compares. A table of ours that is not among them is
-    /// removed.
+    /// Replaces our tables with those in `ruleset`, then reads them back and compares. Any of our tables that is not in
+    /// `ruleset` is removed.
     ///
-    /// One transaction: no packet sees anything in between. If the tables are of the same shape, objects that are as
-    /// wanted stay; only then no packet is lost that is on its way at that moment. Else each table is deleted and made
-    /// anew in that transaction. Running leases start over.
+    /// This is a single transaction, so no packet sees an intermediate state. If the tables have the same structure,
+    /// objects that are already correct are kept. Only in that case are no in-flight packets lost. Otherwise each table
+    /// is deleted and recreated within the transaction. Running leases are restarted.
     pub fn install(&mut self, ruleset: &Ruleset) -> Result<(), Error> {
         self.replace(ruleset)?;
         self.confirm(ruleset)
     }
 
-    /// Reads a ruleset back that was just installed; any difference is an error.
+    /// Reads back a ruleset that was just installed, and returns an error if there is any difference.
     pub(crate) fn confirm(&mut self, ruleset: &Ruleset) -> Result<(), Error> {
         match self.verify(ruleset) {
             Ok(differences) if differences.is_empty() => Ok(()),
             Ok(differences) => Err(Error::NotAsInstalled { differences }),
-            // The kernel has accepted the ruleset; `disturbed` goes on reporting that it was not read back.
+            // The kernel accepted the ruleset. `disturbed` keeps reporting that it has not been verified.
             Err(Error::Unsteady { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// Like [`install`](Self::install), but reads nothing back: [`disturbed`](Self::disturbed) is true until the
-    /// ruleset is verified.
+    /// Like [`install`](Self::install), but does not read the rules back. [`disturbed`](Self::disturbed) returns true
+    /// until the ruleset is verified.
     pub fn replace(&mut self, ruleset: &Ruleset) -> Result<(), Error> {
         let hooks = ruleset.tables.iter().flat_map(|t| &t.chains).filter_map(|c| c.hook.as_ref());
         for device in hooks.filter_map(Hook::device) {
@@ -114,7 +115,7 @@ impl Netfilter {
         let superfluous = self.there(Some(ruleset))?;
         let found = match self.steadily(|socket| read_tables(socket, ruleset)) {
             Ok((found, _)) => found,
-            // Tables that cannot be read cannot be repaired, so they are made anew.
+            // Tables that cannot be read cannot be repaired, so recreate them.
             Err(Error::Unsteady { .. }) => ruleset.tables.iter().map(|_| None).collect(),
             Err(error) => return Err(error),
         };
@@ -132,17 +133,18 @@ impl Netfilter {
                 Ok(())
             })
         };
-        // If another program has changed the tables, or is changing them now, they are made anew.
+        // Fall back to recreating the tables if another process has changed them or is changing them now.
         write(true).or_else(|_| write(false))?;
         self.commits.known(None);
         Ok(())
     }
 
-    /// Changes our tables from one ruleset to another, in one transaction that touches only the differences. Nothing is
-    /// read back: `from` must be the kernel's state, and a deviation that matters fails the transaction. Returns false,
-    /// with nothing done, if one cannot become the other: then use [`install`](Self::install).
+    /// Updates our tables from one ruleset to another in a single transaction that touches only the differences.
+    /// Nothing is read back, so `from` must match the kernel's state. Any relevant mismatch fails the transaction.
+    /// Returns false without changing anything if the rulesets are incompatible, in which case use
+    /// [`install`](Self::install).
     ///
-    /// Sets that packets fill are left as they are, the lease among them.
+    /// Sets that are populated by packets, including the lease, are left unchanged.
     pub fn turn(&mut self, from: &Ruleset, to: &Ruleset) -> Result<bool, Error> {
         let same = |(from, to): (&Table, &Table)| {
             (from.family, &from.name) == (to.family, &to.name) && from.fits(to)
@@ -159,8 +161,8 @@ impl Netfilter {
         Ok(true)
     }
 
-    /// Reads our tables back and compares them with the wanted ones: no difference means that the kernel holds exactly
-    /// these. Handles, the values of counters, and elements that have expired do not count.
+    /// Reads our tables back and compares them with `ruleset`. An empty result means that the kernel has exactly these
+    /// rules. Handles, counter values and expired elements are ignored.
     pub fn verify(&mut self, ruleset: &Ruleset) -> Result<Vec<Difference>, Error> {
         for _ in 0..READ_ATTEMPTS {
             let before = self.commits.now(&mut self.socket)?;
@@ -170,8 +172,8 @@ impl Netfilter {
             for (table, found) in ruleset.tables.iter().zip(&found) {
                 differences.extend(compare::table(table, found.as_ref())?);
             }
-            // Other programs' commits do not change our tables. So one during the read does not matter if all was found
-            // as wanted; but a difference may be its effect.
+            // Commits by other processes do not normally affect our tables, so one during the read is harmless if
+            // everything matched. A difference, however, may have been caused by such a commit.
             if differences.is_empty() || self.generation()? == before.generation {
                 self.commits.known(Some(before));
                 return Ok(differences);
@@ -180,8 +182,8 @@ impl Netfilter {
         Err(Error::Unsteady { attempts: READ_ATTEMPTS })
     }
 
-    /// Takes elements out of sets of tables and puts others in, and adds or removes chains, all in one transaction, which
-    /// fails if one of those that are to go is not there.
+    /// Adds and removes set elements and chains in a single transaction. The transaction fails if anything to be
+    /// removed does not exist.
     pub(crate) fn edit(
         &mut self,
         what: &str,
@@ -195,7 +197,7 @@ impl Netfilter {
         })
     }
 
-    /// Puts elements in the kernel's form into maps of a table, all in one transaction.
+    /// Adds raw elements to the maps of a table in a single transaction.
     pub(crate) fn add(
         &mut self,
         what: &str,
@@ -207,26 +209,26 @@ impl Netfilter {
         })
     }
 
-    /// The TCP connections to these addresses that conntrack knows, in any state; with `others` those to any address.
+    /// Returns the tracked TCP connections to `vips` in any state, or those to any address if `others` is set.
     ///
-    /// All entries of the network namespace are read, which takes some time if there are many. Makes the
-    /// kernel load conntrack: only for hosts on which a service is tracked.
+    /// This reads every conntrack entry in the network namespace, which can be slow if there are many. It also makes
+    /// the kernel load conntrack, so call it only on hosts with a tracked service.
     pub fn connections(&mut self, vips: &[IpAddr], others: bool) -> Result<Vec<Connection>, Error> {
         conntrack::connections(&mut self.socket, vips, others)
     }
 
-    /// Deletes the conntrack entries that lead from these addresses to those servers, so that each client gets a server
-    /// anew with its next packet; returns the number of entries.
+    /// Deletes the conntrack entries that map `vips` to `servers`, so that a server is selected again for each client's
+    /// next packet. Returns the number of deleted entries.
     pub fn let_go(&mut self, vips: &[IpAddr], servers: &[Lost]) -> Result<usize, Error> {
         conntrack::let_go(&mut self.socket, vips, servers)
     }
 
-    /// Whether any of our tables is there.
+    /// Whether any of our tables exists.
     pub fn exists(&mut self) -> Result<bool, Error> {
         Ok(!self.there(None)?.is_empty())
     }
 
-    /// Removes our tables, in one transaction; returns whether there were any.
+    /// Removes our tables in a single transaction. Returns whether there were any.
     pub fn remove(&mut self) -> Result<bool, Error> {
         let there = self.there(None)?;
         if there.is_empty() {
@@ -238,7 +240,7 @@ impl Netfilter {
         Ok(true)
     }
 
-    /// Returns our tables that exist in the kernel, except those of a ruleset.
+    /// Returns our tables that exist in the kernel, excluding those in `except`.
     fn there(&mut self, except: Option<&Ruleset>) -> Result<Vec<Home<'static>>, Error> {
         let mut there = Vec::new();
         for home in FAMILIES.map(|family| self.home(family)) {
@@ -250,13 +252,13 @@ impl Netfilter {
         Ok(there)
     }
 
-    /// Number of transactions that this network namespace has seen, from all programs.
+    /// Returns the number of transactions committed in this network namespace by any process.
     pub fn generation(&mut self) -> Result<u32, Error> {
         read::generation(&mut self.socket)
     }
 
-    /// Whether another program has committed since our last commit or verification. That may be harmless (a container's
-    /// firewall) or `nft flush ruleset`: verify. One small request.
+    /// Whether another process has committed since our last commit or verification. The commit may be harmless (a
+    /// container's firewall) or an `nft flush ruleset`, so the caller should verify the rules. Costs one small request.
     pub fn disturbed(&mut self) -> Result<bool, Error> {
         self.commits.disturbed(&mut self.socket)
     }
@@ -276,7 +278,7 @@ impl Netfilter {
         self.commits.commit(|| self.socket.commit(&finished, what))
     }
 
-    /// Reads several objects as of one moment, and returns that moment too.
+    /// Reads a consistent snapshot of several objects, and returns it with the point in time at which it was taken.
     pub(crate) fn steadily<T>(
         &mut self,
         mut read: impl FnMut(&mut Socket) -> Result<T, Error>,
@@ -292,7 +294,7 @@ impl Netfilter {
     }
 }
 
-/// Returns `None` if another program committed in the middle of the kernel's answer.
+/// Returns `None` if another process committed while the kernel was sending its reply.
 pub(crate) fn uninterrupted<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
     match read {
         Err(Error::Receive { source, .. }) if source.kind() == std::io::ErrorKind::Interrupted => Ok(None),
@@ -300,7 +302,7 @@ pub(crate) fn uninterrupted<T>(read: Result<T, Error>) -> Result<Option<T>, Erro
     }
 }
 
-/// Reads each table of a ruleset from the kernel; `None` for one that is missing.
+/// Reads each table of a ruleset from the kernel. Missing tables are returned as `None`.
 fn read_tables(socket: &mut Socket, ruleset: &Ruleset) -> Result<Vec<Option<read::Found>>, Error> {
     ruleset.tables.iter().map(|table| read::table(socket, Home::from(table))).collect()
 }

@@ -1,4 +1,4 @@
-//! The kernel's objects as libnftnl holds them, made from our data. All calls that build them are here.
+//! Builds libnftnl objects from our data model. All libnftnl calls that construct objects are in this module.
 
 use std::{
     ffi::{CStr, CString, c_char, c_void},
@@ -18,21 +18,22 @@ use crate::{
 pub(crate) struct Owned<T> {
     pointer: NonNull<T>,
     free: unsafe extern "C" fn(*const T),
-    /// Function that writes it into a message; `None` for expressions, which go with their rules.
+    /// Function that serialises the object into a message. `None` for expressions, which are serialised with their
+    /// rule.
     build: Option<Build<T>>,
 }
 
 type Build<T> = unsafe fn(*mut libc::nlmsghdr, *mut T);
 
 impl<T> Owned<T> {
-    /// Takes over an object from an allocator of libnftnl.
+    /// Takes ownership of an object allocated by libnftnl.
     fn new(pointer: *mut T, free: unsafe extern "C" fn(*const T), build: Option<Build<T>>) -> Self {
-        // If an allocation of a few hundred bytes fails, the process cannot go on, as in std.
+        // Like std, abort if an allocation of a few hundred bytes fails.
         let Some(pointer) = NonNull::new(pointer) else { std::process::abort() };
         Self { pointer, free, build }
     }
 
-    /// Writes the object behind the header of a message, which must have room for any object.
+    /// Writes the object after the header of a message, which must have room for any object.
     pub(super) fn write(&self, header: *mut libc::nlmsghdr) {
         if let Some(build) = self.build {
             // SAFETY: headers come from `Scratch::header`, which has room for any message; the object is valid.
@@ -44,7 +45,7 @@ impl<T> Owned<T> {
         self.pointer.as_ptr()
     }
 
-    /// Gives the object away: the receiver of the pointer frees it.
+    /// Releases ownership of the object. The caller becomes responsible for freeing it.
     fn release(self) -> *mut T {
         let pointer = self.pointer.as_ptr();
         std::mem::forget(self);
@@ -54,7 +55,7 @@ impl<T> Owned<T> {
 
 impl<T> Drop for Owned<T> {
     fn drop(&mut self) {
-        // SAFETY: the pointer came from the matching allocator and was not given away.
+        // SAFETY: the pointer came from the matching allocator, and we still own it.
         unsafe { (self.free)(self.pointer.as_ptr()) }
     }
 }
@@ -62,7 +63,7 @@ impl<T> Drop for Owned<T> {
 macro_rules! empty {
     ($name:ident, $kind:ident, $alloc:ident, $free:ident, $build:ident) => {
         pub(crate) fn $name() -> Owned<sys::$kind> {
-            // SAFETY: the first allocates and takes nothing; the second is called with two valid pointers.
+            // SAFETY: the allocator takes no arguments, and the build function is called with two valid pointers.
             unsafe {
                 Owned::new(sys::$alloc(), sys::$free, Some(|header, object| sys::$build(header, object)))
             }
@@ -75,12 +76,12 @@ empty!(empty_chain, nftnl_chain, nftnl_chain_alloc, nftnl_chain_free, nftnl_chai
 empty!(empty_rule, nftnl_rule, nftnl_rule_alloc, nftnl_rule_free, nftnl_rule_nlmsg_build_payload);
 empty!(empty_set, nftnl_set, nftnl_set_alloc, nftnl_set_free, nftnl_set_nlmsg_build_payload);
 
-/// A string for the kernel.
+/// Converts a string to a C string for the kernel.
 pub(crate) fn c_string(text: &str) -> Result<CString, Error> {
     CString::new(text).map_err(|_| Error::BadName { name: text.into() })
 }
 
-/// Family and name of an object's table.
+/// Identifies a table by family and name.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Home<'a> {
     pub family: Family,
@@ -111,7 +112,7 @@ impl Home<'_> {
     }
 }
 
-/// A table, with its comment if it is to be made.
+/// Builds a table object. `userdata` holds the comment when the table is being created.
 pub(crate) fn table(home: Home<'_>, userdata: &[u8]) -> Result<Owned<sys::nftnl_table>, Error> {
     let name = c_string(home.table)?;
     let object = empty_table();
@@ -135,7 +136,7 @@ pub(crate) fn table(home: Home<'_>, userdata: &[u8]) -> Result<Owned<sys::nftnl_
     Ok(object)
 }
 
-/// A chain as a request names it.
+/// Builds a chain object that only identifies the chain, for use in a request.
 pub(crate) fn chain_named(home: Home<'_>, name: &str) -> Result<Owned<sys::nftnl_chain>, Error> {
     let (table, name) = (c_string(home.table)?, c_string(name)?);
     let object = empty_chain();
@@ -149,7 +150,7 @@ pub(crate) fn chain_named(home: Home<'_>, name: &str) -> Result<Owned<sys::nftnl
     Ok(object)
 }
 
-/// A chain with its hook and comment.
+/// Builds a chain object with its hook and comment.
 pub(crate) fn chain(home: Home<'_>, chain: &Chain) -> Result<Owned<sys::nftnl_chain>, Error> {
     let device = chain.hook.as_ref().and_then(Hook::device).map(c_string).transpose()?;
     let userdata = chain.userdata();
@@ -179,7 +180,7 @@ pub(crate) fn chain(home: Home<'_>, chain: &Chain) -> Result<Owned<sys::nftnl_ch
 /// The policy of all our base chains.
 pub(crate) const POLICY_ACCEPT: u32 = libc::NF_ACCEPT as u32;
 
-/// Table and chain of rules, as a request names them.
+/// Builds a rule object that only identifies a table and chain, for use in a request.
 pub(crate) fn rules_of(home: Home<'_>, chain: Option<&str>) -> Result<Owned<sys::nftnl_rule>, Error> {
     let table = c_string(home.table)?;
     let chain = chain.map(c_string).transpose()?;
@@ -196,13 +197,13 @@ pub(crate) fn rules_of(home: Home<'_>, chain: Option<&str>) -> Result<Owned<sys:
     Ok(object)
 }
 
-/// A rule with its expressions and comment.
+/// Builds a rule object with its expressions and comment.
 pub(crate) fn rule(home: Home<'_>, chain: &str, rule: &Rule) -> Result<Owned<sys::nftnl_rule>, Error> {
     let object = rules_of(home, Some(chain))?;
     let userdata = rule.userdata();
     for code in rule.bytecode(home.family) {
         let expression = expression(&code)?;
-        // SAFETY: both are valid; the rule takes the expression over.
+        // SAFETY: both pointers are valid, and the rule takes ownership of the expression.
         unsafe { sys::nftnl_rule_add_expr(object.as_ptr(), expression.release()) };
     }
     if !userdata.is_empty() {
@@ -219,9 +220,9 @@ pub(crate) fn rule(home: Home<'_>, chain: &str, rule: &Rule) -> Result<Owned<sys
     Ok(object)
 }
 
-/// One expression.
+/// Builds an expression object.
 pub(crate) fn expression(code: &Bytecode) -> Result<Owned<sys::nftnl_expr>, Error> {
-    // SAFETY: the name ends with a zero byte. An expression unknown to libnftnl yields null.
+    // SAFETY: the name is NUL-terminated. libnftnl returns null for an unknown expression.
     let object = Owned::new(unsafe { sys::nftnl_expr_alloc(code.name.as_ptr()) }, sys::nftnl_expr_free, None);
     for (number, value) in &code.attributes {
         let number = *number as u16;
@@ -248,15 +249,15 @@ pub(crate) fn expression(code: &Bytecode) -> Result<Owned<sys::nftnl_expr>, Erro
     Ok(object)
 }
 
-/// The expression as libnftnl prints it, the form that `nft --debug=netlink` shows. Counters without their values,
-/// which no ruleset sets.
+/// Formats an expression with libnftnl, as shown by `nft --debug=netlink`. Counter values are omitted because rulesets
+/// never set them.
 ///
 /// # Safety
 /// `expression` must point to a valid expression.
 pub(crate) unsafe fn print(expression: *const sys::nftnl_expr) -> String {
     let mut buffer = [0u8; 1024];
-    // SAFETY: the caller vouches for the expression; the buffer's length is passed, and the text is cut and
-    // ended with a zero byte if it does not fit.
+    // SAFETY: the caller guarantees that the expression is valid. The buffer length is passed in, and the text is
+    // truncated and NUL-terminated if it does not fit.
     let (name, text) = unsafe {
         let name = sys::nftnl_expr_get_str(expression, sys::NFTNL_EXPR_NAME as u16);
         sys::nftnl_expr_snprintf(
@@ -278,7 +279,7 @@ pub(crate) unsafe fn print(expression: *const sys::nftnl_expr) -> String {
     text.strip_suffix(" timeout 0ms").map(str::to_owned).unwrap_or(text)
 }
 
-/// A set as a request names it.
+/// Builds a set object that only identifies the set, for use in a request.
 pub(crate) fn set_named(home: Home<'_>, name: &str) -> Result<Owned<sys::nftnl_set>, Error> {
     let object = sets_of(home)?;
     let name = c_string(name)?;
@@ -287,7 +288,7 @@ pub(crate) fn set_named(home: Home<'_>, name: &str) -> Result<Owned<sys::nftnl_s
     Ok(object)
 }
 
-/// All sets of a table, as a request names them.
+/// Builds a set object that selects all sets of a table, for use in a request.
 pub(crate) fn sets_of(home: Home<'_>) -> Result<Owned<sys::nftnl_set>, Error> {
     let table = c_string(home.table)?;
     let object = empty_set();
@@ -299,7 +300,7 @@ pub(crate) fn sets_of(home: Home<'_>) -> Result<Owned<sys::nftnl_set>, Error> {
     Ok(object)
 }
 
-/// A set without its elements. `id` must be unique in the transaction.
+/// Builds a set object without its elements. `id` must be unique within the transaction.
 pub(crate) fn set(home: Home<'_>, set: &Set, id: u32) -> Result<Owned<sys::nftnl_set>, Error> {
     let object = set_named(home, &set.name)?;
     let userdata = set.userdata();
@@ -331,7 +332,7 @@ pub(crate) fn set(home: Home<'_>, set: &Set, id: u32) -> Result<Owned<sys::nftnl
     Ok(object)
 }
 
-/// An element in the kernel's form.
+/// A set element in the kernel's representation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RawElement {
     pub key: Vec<u8>,
@@ -339,7 +340,7 @@ pub(crate) struct RawElement {
     pub data: Option<Data>,
 }
 
-/// Elements to be added to or taken out of a set; without any, all elements of the set.
+/// Builds a list of elements to add to or remove from a set. An empty list refers to all elements of the set.
 pub(crate) fn elements(
     home: Home<'_>,
     set: &str,
@@ -354,7 +355,8 @@ pub(crate) fn elements(
             _ => None,
         };
         let chain = verdict.and_then(Verdict::chain).map(c_string).transpose()?;
-        // SAFETY: the element is valid once it is not null; the set takes it over; the rest is copied.
+        // SAFETY: the element is valid after the null check, and the set takes ownership of it. All other data is
+        // copied.
         unsafe {
             let Some(raw) = NonNull::new(sys::nftnl_set_elem_alloc()) else { std::process::abort() };
             sys::nftnl_set_elem_set(

@@ -16,12 +16,12 @@ use super::{
 };
 use crate::model::{Counter, Counters, Family};
 
-/// A table as it was found. Handles and counters' values are left out: no ruleset sets them.
+/// A table as read from the kernel. Handles and counter values are omitted because rulesets never set them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Found {
     pub userdata: Vec<u8>,
     pub sets: Vec<FoundSet>,
-    /// In the kernel's order, which is the order in which they were made.
+    /// Chains in the kernel's order, which is the order of creation.
     pub chains: Vec<FoundChain>,
 }
 
@@ -31,7 +31,7 @@ pub(crate) struct FoundSet {
     pub flags: u32,
     pub key_type: u32,
     pub key_len: u32,
-    /// In a map, the number of the type of its data.
+    /// Numeric ID of the data type, if the set is a map.
     pub data_type: Option<u32>,
     /// Default timeout of its elements, in milliseconds.
     pub timeout: Option<u64>,
@@ -43,11 +43,11 @@ pub(crate) struct FoundSet {
 /// Remaining time and data of an element.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FoundElement {
-    /// Time until it expires, in milliseconds; `None` if it does not.
+    /// Time until the element expires in milliseconds, or `None` if it never expires.
     pub left_ms: Option<u64>,
-    /// In a map of verdicts: number and target chain of this one.
+    /// Verdict code and target chain, if the element is in a verdict map.
     pub verdict: Option<(u32, String)>,
-    /// In any other map: the data as bytes.
+    /// Raw data, if the element is in any other kind of map.
     pub data: Option<Vec<u8>>,
 }
 
@@ -70,18 +70,18 @@ pub(crate) struct FoundHook {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FoundRule {
-    /// Each expression as libnftnl prints it.
+    /// The rule's expressions, as formatted by libnftnl.
     pub code: Vec<String>,
     pub userdata: Vec<u8>,
 }
 
 const DUMP: i32 = libc::NLM_F_DUMP;
 
-/// Reads one table with its contents; `None` if it does not exist.
+/// Reads a table and its contents. Returns `None` if it does not exist.
 pub(crate) fn table(socket: &mut Socket, home: Home<'_>) -> Result<Option<Found>, Error> {
     let Some(userdata) = table_userdata(socket, home)? else { return Ok(None) };
     let mut found = Found { userdata, sets: sets(socket, home)?, chains: chains(socket, home)? };
-    // Elements that packets add to a map are not compared, and may be many.
+    // Skip maps that are populated by packets. Their elements are not compared and may be numerous.
     let by_packets = |set: &FoundSet| set.data_type.is_some() && set.flags & libc::NFT_SET_EVAL as u32 != 0;
     for set in found.sets.iter_mut().filter(|set| !by_packets(set)) {
         set.elements = elements(socket, home, &set.name)?;
@@ -93,13 +93,13 @@ pub(crate) fn table(socket: &mut Socket, home: Home<'_>) -> Result<Option<Found>
     Ok(Some(found))
 }
 
-/// The names of all tables of a family.
+/// Returns the names of all tables in a family.
 pub(crate) fn tables(socket: &mut Socket, family: Family) -> Result<Vec<String>, Error> {
     let what = format!("list the tables of the family {}", family.name());
     let mut names = Vec::new();
     let mut each = |message: *const libc::nlmsghdr| {
         let object = object::empty_table();
-        // SAFETY: the message is whole and the object valid; the name is copied.
+        // SAFETY: the message is complete and the object is valid. The name is copied.
         unsafe {
             if sys::nftnl_table_nlmsg_parse(message, object.as_ptr()) < 0 {
                 return false;
@@ -112,7 +112,7 @@ pub(crate) fn tables(socket: &mut Socket, family: Family) -> Result<Vec<String>,
     Ok(names)
 }
 
-/// The comment of the table, if there is such a table.
+/// Returns the table's user data (its comment), or `None` if the table does not exist.
 pub(crate) fn table_userdata(socket: &mut Socket, home: Home<'_>) -> Result<Option<Vec<u8>>, Error> {
     let what = format!("read table {home}");
     let named = object::table(home, &[])?;
@@ -120,7 +120,7 @@ pub(crate) fn table_userdata(socket: &mut Socket, home: Home<'_>) -> Result<Opti
     let there =
         socket.ask(&what, libc::NFT_MSG_GETTABLE, home, 0, |header| named.write(header), &mut |message| {
             let object = object::empty_table();
-            // SAFETY: the message is whole and the object valid; the data is copied before either goes.
+            // SAFETY: the message is complete and the object is valid. The data is copied before either is freed.
             unsafe {
                 if sys::nftnl_table_nlmsg_parse(message, object.as_ptr()) < 0 {
                     return false;
@@ -135,7 +135,7 @@ pub(crate) fn table_userdata(socket: &mut Socket, home: Home<'_>) -> Result<Opti
     Ok(there.then_some(userdata))
 }
 
-/// The sets of a table, without their elements.
+/// Returns the sets of a table, without their elements.
 pub(crate) fn sets(socket: &mut Socket, home: Home<'_>) -> Result<Vec<FoundSet>, Error> {
     let what = format!("list the sets of table {home}");
     let named = object::sets_of(home)?;
@@ -143,7 +143,7 @@ pub(crate) fn sets(socket: &mut Socket, home: Home<'_>) -> Result<Vec<FoundSet>,
     socket.ask(&what, libc::NFT_MSG_GETSET, home, DUMP, |header| named.write(header), &mut |message| {
         let object = object::empty_set();
         let s = object.as_ptr();
-        // SAFETY: the message is whole and the object valid; data is copied before either goes.
+        // SAFETY: the message is complete and the object is valid. The data is copied before either is freed.
         unsafe {
             if sys::nftnl_set_nlmsg_parse(message, s) < 0 {
                 return false;
@@ -170,7 +170,7 @@ pub(crate) fn sets(socket: &mut Socket, home: Home<'_>) -> Result<Vec<FoundSet>,
     Ok(found)
 }
 
-/// The elements of a set by their keys.
+/// Returns the elements of a set, indexed by key.
 pub(crate) fn elements(
     socket: &mut Socket,
     home: Home<'_>,
@@ -208,11 +208,11 @@ pub(crate) fn elements(
     Ok(found)
 }
 
-/// Milliseconds that each expiring element of a set has left, by its key, a number of eight bytes.
+/// Returns the remaining time in milliseconds of each element that has a timeout, indexed by its 8-byte integer key.
 pub(crate) fn times(socket: &mut Socket, home: Home<'_>, set: &str) -> Result<BTreeMap<u64, u64>, Error> {
     let mut found = BTreeMap::new();
     each_element(socket, home, set, &mut |element| {
-        // SAFETY: the element is valid until this returns; a key is copied if it has as many bytes.
+        // SAFETY: the element is valid until this closure returns. The key is read only if it is eight bytes long.
         unsafe {
             let mut len = 0;
             let key = sys::nftnl_set_elem_get(element, sys::NFTNL_SET_ELEM_KEY as u16, &mut len);
@@ -226,7 +226,7 @@ pub(crate) fn times(socket: &mut Socket, home: Home<'_>, set: &str) -> Result<BT
     Ok(found)
 }
 
-/// Hands over each element of a set. It is valid until `each` returns.
+/// Calls `each` for every element of a set. The element is valid until `each` returns.
 pub(crate) fn each_element(
     socket: &mut Socket,
     home: Home<'_>,
@@ -237,7 +237,7 @@ pub(crate) fn each_element(
     let named = object::elements(home, set, &[])?;
     let mut of_message = |message: *const libc::nlmsghdr| {
         let object = object::empty_set();
-        // SAFETY: the message is whole and the object valid; the iterator is freed here.
+        // SAFETY: the message is complete and the object is valid. The iterator is freed in this block.
         unsafe {
             if sys::nftnl_set_elems_nlmsg_parse(message, object.as_ptr()) < 0 {
                 return false;
@@ -260,11 +260,11 @@ pub(crate) fn each_element(
 pub(crate) fn chains(socket: &mut Socket, home: Home<'_>) -> Result<Vec<FoundChain>, Error> {
     let what = format!("list the chains of table {home}");
     let mut found = Vec::new();
-    // The kernel lists the chains of all tables of the family: others' are left out here.
+    // The kernel lists the chains of all tables in the family, so filter out those of other tables.
     let mut each = |message: *const libc::nlmsghdr| {
         let object = object::empty_chain();
         let c = object.as_ptr();
-        // SAFETY: the message is whole and the object valid; strings and data are copied before either goes.
+        // SAFETY: the message is complete and the object is valid. Strings and data are copied before either is freed.
         unsafe {
             if sys::nftnl_chain_nlmsg_parse(message, c) < 0 {
                 return false;
@@ -294,12 +294,12 @@ pub(crate) fn chains(socket: &mut Socket, home: Home<'_>) -> Result<Vec<FoundCha
     Ok(found)
 }
 
-/// The device of a base chain, or all of them if there are several.
+/// Returns the interface of a base chain, or a comma-separated list if it has several.
 ///
 /// # Safety
 /// `chain` must be valid.
 unsafe fn devices(chain: *const sys::nftnl_chain) -> String {
-    // SAFETY: the chain is valid; the list of devices ends with a null pointer.
+    // SAFETY: the chain is valid, and the interface list is null-terminated.
     unsafe {
         if sys::nftnl_chain_is_set(chain, sys::NFTNL_CHAIN_DEV as u16) {
             return text(sys::nftnl_chain_get_str(chain, sys::NFTNL_CHAIN_DEV as u16));
@@ -317,7 +317,7 @@ unsafe fn devices(chain: *const sys::nftnl_chain) -> String {
     }
 }
 
-/// The rules of a table by chain, in order.
+/// Returns the rules of a table in order, grouped by chain.
 fn rules(socket: &mut Socket, home: Home<'_>) -> Result<BTreeMap<String, Vec<FoundRule>>, Error> {
     let mut found: BTreeMap<String, Vec<FoundRule>> = BTreeMap::new();
     each_rule(socket, home, None, &mut |rule, expressions| {
@@ -334,7 +334,7 @@ fn rules(socket: &mut Socket, home: Home<'_>) -> Result<BTreeMap<String, Vec<Fou
     Ok(found)
 }
 
-/// The first constant of eight bytes with which a rule of the chain compares.
+/// Returns the first 8-byte constant that a rule in the chain compares against.
 pub(crate) fn compared(socket: &mut Socket, home: Home<'_>, chain: &str) -> Result<Option<[u8; 8]>, Error> {
     let mut found = None;
     each_rule(socket, home, Some(chain), &mut |_, expressions| {
@@ -352,7 +352,8 @@ pub(crate) fn compared(socket: &mut Socket, home: Home<'_>, chain: &str) -> Resu
     Ok(found)
 }
 
-/// Calls `each` for every rule with a counter: its chain, the sets and chains that it names, and the counter.
+/// Calls `each` for every rule that has a counter, passing its chain, the sets and chains it references, and the
+/// counter.
 pub(crate) fn each_counter(
     socket: &mut Socket,
     home: Home<'_>,
@@ -360,7 +361,8 @@ pub(crate) fn each_counter(
 ) -> Result<(), Error> {
     each_rule(socket, home, None, &mut |rule, expressions| {
         let (mut names, mut counter) = (Vec::new(), None);
-        // SAFETY: rule and expressions are valid until this returns; an attribute that an expression does not have is null.
+        // SAFETY: the rule and its expressions are valid until this closure returns. A missing attribute is returned as
+        // null.
         let chain = unsafe {
             for &expression in expressions {
                 let string = |attribute: u32| text(sys::nftnl_expr_get_str(expression, attribute as u16));
@@ -385,7 +387,7 @@ pub(crate) fn each_counter(
     })
 }
 
-/// Counters of the rules of a table, by chain.
+/// Returns the rule counters of a table, grouped by chain.
 pub(crate) fn counters(socket: &mut Socket, home: Home<'_>) -> Result<Counters, Error> {
     let mut found = Counters::new();
     each_counter(socket, home, &mut |chain, _, counter| {
@@ -394,7 +396,8 @@ pub(crate) fn counters(socket: &mut Socket, home: Home<'_>) -> Result<Counters, 
     Ok(found)
 }
 
-/// Hands over each rule of a table, or of one chain of it, with its expressions. They are valid until `each` returns.
+/// Calls `each` with every rule of a table, or of one of its chains, and the rule's expressions. The pointers are valid
+/// until `each` returns.
 pub(crate) fn each_rule(
     socket: &mut Socket,
     home: Home<'_>,
@@ -409,7 +412,7 @@ pub(crate) fn each_rule(
     socket.ask(&what, libc::NFT_MSG_GETRULE, home, DUMP, |header| named.write(header), &mut |message| {
         let object = object::empty_rule();
         let mut expressions = Vec::new();
-        // SAFETY: the message is whole and the object valid; the iterator is freed here.
+        // SAFETY: the message is complete and the object is valid. The iterator is freed in this block.
         unsafe {
             if sys::nftnl_rule_nlmsg_parse(message, object.as_ptr()) < 0 {
                 return false;
@@ -429,7 +432,7 @@ pub(crate) fn each_rule(
     Ok(())
 }
 
-/// Number of transactions that the network namespace has seen.
+/// Returns the number of transactions committed in the network namespace.
 pub(crate) fn generation(socket: &mut Socket) -> Result<u32, Error> {
     let mut generation = None;
     let home = Home { family: Family::Netdev, table: "" };
@@ -440,7 +443,7 @@ pub(crate) fn generation(socket: &mut Socket) -> Result<u32, Error> {
         0,
         |_| {},
         &mut |message| {
-            // SAFETY: the message is whole; the object is freed here.
+            // SAFETY: the message is complete. The object is freed in this block.
             unsafe {
                 let object = sys::nftnl_gen_alloc();
                 if object.is_null() {
@@ -459,12 +462,12 @@ pub(crate) fn generation(socket: &mut Socket) -> Result<u32, Error> {
 }
 
 /// # Safety
-/// `pointer` must be null or point to a string that ends with a zero byte.
+/// `pointer` must be null or point to a NUL-terminated string.
 pub(crate) unsafe fn text(pointer: *const c_char) -> String {
     if pointer.is_null() {
         return String::new();
     }
-    // SAFETY: the caller vouches for it.
+    // SAFETY: guaranteed by the caller.
     unsafe { CStr::from_ptr(pointer) }.to_string_lossy().into_owned()
 }
 
@@ -474,6 +477,6 @@ pub(crate) unsafe fn bytes(pointer: *const u8, len: u32) -> Vec<u8> {
     if pointer.is_null() {
         return Vec::new();
     }
-    // SAFETY: the caller vouches for it.
+    // SAFETY: guaranteed by the caller.
     unsafe { slice::from_raw_parts(pointer, len as usize) }.to_vec()
 }

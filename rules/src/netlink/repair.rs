@@ -1,7 +1,7 @@
-//! Changes an existing table into the wanted one, touching only the differences.
+//! Updates an existing table to match the desired one, touching only the differences.
 //!
-//! Deleting a table and making it anew in one transaction never leaves it half there, but has a price: a packet that is
-//! in the old rules at that very moment finds the old sets empty. So objects that are as wanted stay.
+//! Deleting and recreating a table in one transaction is atomic, but it has a cost: a packet that is traversing the old
+//! rules at that moment finds the old sets empty. Objects that are already correct are therefore kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,23 +14,23 @@ use super::{
 };
 use crate::model::*;
 
-/// An existing table: read back from the kernel, or known because this process has made it.
+/// An existing table, either read back from the kernel or known because this process created it.
 pub(super) trait Present {
     fn chains(&self) -> impl Iterator<Item = &str>;
     fn sets(&self) -> impl Iterator<Item = &str>;
 
-    /// Whether it can become the wanted table: objects that both have must be declared the same, since neither sets,
-    /// hooks nor comments can be changed.
+    /// Whether this table can be updated in place to match `wanted`. Objects that exist in both must have identical
+    /// declarations, because set declarations, hooks and comments cannot be modified.
     fn fits(&self, wanted: &Table) -> bool;
 
-    /// Whether a chain has the wanted rules already.
+    /// Whether a chain already has the desired rules.
     fn has_rules(&self, family: Family, wanted: &Chain) -> Result<bool, Error>;
 
-    /// Changes the elements of a set that is there.
+    /// Updates the elements of an existing set.
     fn repair_elements(&self, to: &mut Transaction, home: Home<'_>, wanted: &Set) -> Result<(), Error>;
 }
 
-/// Writes the changes. The order follows their dependencies: rules need sets and chains, elements need chains.
+/// Adds the changes to the transaction in dependency order: rules depend on sets and chains, and elements on chains.
 pub(super) fn repair(
     transaction: &mut Transaction,
     wanted: &Table,
@@ -107,7 +107,7 @@ impl Present for Found {
             return Ok(());
         }
         if wanted.timeout != Timeout::Never {
-            // The timeouts start anew, and expired elements cannot be removed one by one.
+            // Flush the set, because the timeouts must restart and expired elements cannot be removed individually.
             to.flush_set(home, &wanted.name)?;
             return to.add_elements(home, wanted.key, &wanted.name, &wanted.elements);
         }
@@ -161,7 +161,7 @@ impl Present for Table {
         })
     }
 
-    /// Sets that packets fill too are left alone: their elements are not known here.
+    /// Leaves sets alone if packets also add to them, because their elements are not known here.
     fn repair_elements(&self, to: &mut Transaction, home: Home<'_>, wanted: &Set) -> Result<(), Error> {
         let Some(present) = self
             .set(&wanted.name)
