@@ -1,6 +1,7 @@
-//! Contradictions between parts of a definition: each part is right by itself.
+//! Detects settings that are valid on their own but conflict with each other.
 //!
-//! Each is a row of [`TABLE`]. They are checked on the parts that could be read, and so reported with all other problems.
+//! Each conflict is a row of [`TABLE`]. The rules run on whichever parts of the config could be parsed, so conflicts
+//! are reported together with all other problems.
 
 use std::net::IpAddr;
 
@@ -11,7 +12,7 @@ use crate::model::{
 use crate::problem::{Pos, Sink};
 use crate::tree::{Node, Value};
 
-/// A row: a function that returns the paths of the keys in contradiction; the reason, and after a semicolon the advice.
+/// A rule: a function that returns the paths of the offending keys, and a message of the form `reason; advice`.
 pub(crate) type Row = (fn(&Definition) -> Vec<String>, &'static str);
 
 const TABLE: &[Row] = &[
@@ -111,7 +112,8 @@ const TABLE: &[Row] = &[
         "`engine: nft` does not support one-packet scheduling (`ops`); remove the flag, or use `engine: ipvs`",
     ),
     (
-        // An entry for one packet is not in the table of connections: `ip_vs_conn_hash`, net/netfilter/ipvs/ip_vs_conn.c.
+        // IPVS does not add one-packet entries to its connection table. See `ip_vs_conn_hash` in
+        // net/netfilter/ipvs/ip_vs_conn.c.
         |d| {
             backends(d, "flags", |_, b| b.method == Method::Nat && by_ipvs(b) && b.flags.contains(&Flag::Ops))
         },
@@ -162,8 +164,8 @@ const TABLE: &[Row] = &[
     ),
 ];
 
-/// Reports the contradictions of a definition that was read from `root`. `services` has the place of each service in the list of
-/// the file, and `all` says whether every service could be read.
+/// Reports the conflicts in a config that was parsed from `root`. `services` holds the index of each service in the
+/// file's list, and `all` is true if every service could be parsed.
 pub(crate) fn report(
     definition: &Definition,
     root: &Node,
@@ -171,13 +173,13 @@ pub(crate) fn report(
     sink: &mut Sink,
 ) {
     for (key, sentence) in definition.contradictions() {
-        // The service that needs this key may be one that could not be read.
+        // The service that needs this key may be one that failed to parse.
         if !all && matches!(&*key, "sync" | "ipvs_timeouts") {
             continue;
         }
         let (why, advice) = sentence.split_once("; ").unwrap_or((sentence, ""));
         let (name, at) = (key.rsplit('.').next().unwrap_or(&key), place(root, services, &key));
-        // A value with a problem of its own is corrected first.
+        // Skip values that already have an error, which has to be fixed first.
         if !sink.has(at) {
             sink.report(at, format!("`{name}`: {why}")).hint(advice);
         }
@@ -185,19 +187,21 @@ pub(crate) fn report(
 }
 
 impl Definition {
-    /// The keys that contradict others, by path, each with the reason. Empty for every definition that [`crate::parse`] returns.
+    /// Returns the path of each conflicting key, with the reason. The list is empty for any config returned by
+    /// [`crate::parse`].
     #[must_use]
     pub fn contradictions(&self) -> Vec<(String, &'static str)> {
         used(self, TABLE)
     }
 }
 
-/// The keys of a definition that a table names, each with its sentence.
+/// Applies the rules in `table` and returns each matching key with its message.
 pub(crate) fn used(definition: &Definition, table: &[Row]) -> Vec<(String, &'static str)> {
     table.iter().flat_map(|(keys, why)| keys(definition).into_iter().map(move |key| (key, *why))).collect()
 }
 
-/// Position of a key's value; of the key itself for a list or a mapping; of the enclosing part if the key is not written.
+/// Returns the position to report for a key: that of its value if it is a scalar, that of the key itself if the value
+/// is a list or mapping, or that of the enclosing section if the key is absent.
 fn place(root: &Node, services: &[usize], path: &str) -> Pos {
     let (mut node, mut at) = (root, root.at);
     let mut in_services = false;
@@ -228,12 +232,13 @@ fn by_ipvs(backends: &Backends) -> bool {
     backends.forwarded_by() == Engine::Ipvs
 }
 
-/// Whether the kernel's IPVS has a virtual service for each address and port.
+/// Whether IPVS uses a separate virtual service for each address and port.
 fn by_address(backends: &Backends) -> bool {
     by_ipvs(backends) && backends.fwmark.is_none()
 }
 
-/// Whether clients see the address of a server that cannot use this gateway, because it is of the other IP version.
+/// Whether a server that sees the clients' own addresses cannot use this gateway because it is in the other address
+/// family.
 fn other_version(backends: &Backends, gateway: IpAddr) -> bool {
     let other = |server: &Server| match server.address {
         ServerAddress::Ip(address) => address.is_ipv4() != gateway.is_ipv4(),
@@ -242,7 +247,7 @@ fn other_version(backends: &Backends, gateway: IpAddr) -> bool {
     backends.method == Method::Nat && !backends.snat && backends.servers.iter().any(other)
 }
 
-/// Whether a server of any service has this address.
+/// Whether a real server or sorry server of any service has this address.
 fn is_server(definition: &Definition, address: IpAddr) -> bool {
     let backends = definition.services.iter().filter_map(|service| service.backends.as_ref());
     let mut addresses = backends.flat_map(|backends| {
@@ -251,7 +256,7 @@ fn is_server(definition: &Definition, address: IpAddr) -> bool {
     addresses.any(|it| it == ServerAddress::Ip(address))
 }
 
-/// Services with a gateway that are forwarded by another engine than the first one.
+/// Finds services with a gateway that use a different engine from the first such service.
 fn gateways_by_two_engines(definition: &Definition) -> Vec<String> {
     let answers = |b: &&Backends| b.method == Method::Nat && b.gateway.is_some();
     let first = definition.services.iter().filter_map(|s| s.backends.as_ref()).find(answers);
@@ -259,7 +264,7 @@ fn gateways_by_two_engines(definition: &Definition) -> Vec<String> {
     backends(definition, "engine", |_, b| answers(&b) && Some(b.forwarded_by()) != first)
 }
 
-/// Gateways on the service device of a host, or not on the device of the first one.
+/// Finds gateways that are on a host's service interface, or on a different interface from the first gateway.
 fn gateways_elsewhere(definition: &Definition) -> Vec<String> {
     let gateways =
         definition.services.iter().filter_map(|service| service.backends.as_ref()?.gateway.as_ref());
@@ -277,16 +282,16 @@ fn port_count(service: &Service) -> usize {
     service.ports.iter().map(|range| usize::from(range.last - range.first) + 1).sum()
 }
 
-/// Paths of a key under `backends`, for the services that `uses` accepts.
+/// Returns the path of `key` under `backends` for each service that matches `uses`.
 fn backends(definition: &Definition, key: &str, uses: impl Fn(&Service, &Backends) -> bool) -> Vec<String> {
     let indexed = definition.services.iter().enumerate();
     let used = indexed.filter(|(_, service)| service.backends.as_ref().is_some_and(|b| uses(service, b)));
     used.map(|(i, _)| format!("services[{i}].backends.{key}")).collect()
 }
 
-/// Hosts of the cluster among the servers of backends whose packets lack a director's source MAC address. A server gets packets
-/// for the shared address, and a host judges these by their slice unless they have that source. The kernel's IPVS does not set
-/// it, and XDP does not check it.
+/// Finds cluster hosts that are listed as real servers although the forwarded packets would not carry a director's
+/// source MAC address. Forwarded packets are addressed to the VIP, and a host filters them by slice unless they have
+/// that source MAC. IPVS does not set it, and XDP does not check it.
 fn hosts_as_servers(definition: &Definition, untold: impl Fn(&Backends) -> bool) -> Vec<String> {
     let is_host = |address| matches!(address, ServerAddress::Ip(ip) if definition.is_host(ip));
     let mut keys = Vec::new();
@@ -301,11 +306,12 @@ fn hosts_as_servers(definition: &Definition, untold: impl Fn(&Backends) -> bool)
     keys
 }
 
-/// Servers whose port is the one that another entry for the same address has by default.
+/// Finds servers whose explicit port equals the default port of another entry with the same address.
 fn servers_twice(definition: &Definition) -> Vec<String> {
     let mut keys = Vec::new();
     for (i, service) in definition.services.iter().enumerate() {
-        // With several ports, nftables forwards to the client's port, or to the one that is named: these are two servers.
+        // If the service has several ports, nftables forwards one entry to the port that the client used and the other
+        // to its explicit port, so the two are distinct servers.
         let backends = service.backends.as_ref().filter(|b| port_count(service) == 1 || by_ipvs(b));
         let servers = backends.map_or(&[][..], |backends| &backends.servers);
         let without = |address| servers.iter().any(|s| s.address == address && s.port.is_none());

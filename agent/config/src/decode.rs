@@ -2,11 +2,11 @@
 
 use crate::problem::{Pos, Problems, Sink};
 
-/// The text of a definition: UTF-8, or UTF-16 with a byte order mark, as some editors save it.
+/// Decodes a config file as UTF-8, or as UTF-16 if it has a byte order mark, which is how some editors save files.
 ///
 /// # Errors
 ///
-/// The position of the first byte that is neither.
+/// Returns the position of the first invalid byte if the file is in neither encoding.
 pub fn decode(file_name: &str, bytes: Vec<u8>) -> Result<String, Problems> {
     let utf16 = |pair: fn([u8; 2]) -> u16| {
         let units = bytes.chunks(2).map(|two| pair([two[0], two.get(1).copied().unwrap_or_default()]));
@@ -20,7 +20,7 @@ pub fn decode(file_name: &str, bytes: Vec<u8>) -> Result<String, Problems> {
     String::from_utf8(bytes).map_err(|error| {
         let before = error.utf8_error().valid_up_to();
         let text = String::from_utf8_lossy(error.as_bytes());
-        // The valid part is the same in both texts.
+        // Lossy conversion leaves the valid prefix unchanged.
         let good = text.get(..before).unwrap_or_default();
         let line_start = good.rfind('\n').map_or(0, |end| end + 1);
         let at = Pos {
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_read_as_editors_save_it_or_the_place_is_named() {
+    fn decodes_utf8_and_utf16_and_locates_invalid_bytes() {
         let text = "\u{feff}cluster: a # caf\u{e9}\n";
         assert_eq!(decode("f", text.into()).as_deref(), Ok(text));
         let little = text.encode_utf16().flat_map(u16::to_le_bytes).collect();

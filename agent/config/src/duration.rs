@@ -1,28 +1,30 @@
-//! Durations as people write them: a decimal number and a unit, `100ms`, `1.5s`, `10m`, `1h`.
+//! Parses and formats human-readable durations: a decimal number followed by a unit, such as `100ms`, `1.5s`, `10m` or
+//! `1h`.
 //!
-//! The grain is a millisecond: it is what the protocol carries, and no kernel timer here is finer.
+//! The resolution is one millisecond, because the protocol carries milliseconds and none of the kernel timers in use is
+//! finer.
 
 use std::time::Duration;
 
-/// Reason why a text is no duration.
+/// The reason why a duration could not be parsed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NotADuration {
     /// A number without a unit.
     NoUnit,
-    /// A number with a unit that is unknown here.
+    /// A number with an unknown unit.
     Unit {
-        /// The same duration with the right unit, if that is known.
+        /// The same duration written with a valid unit, if one can be suggested.
         right: Option<String>,
     },
-    /// A fraction of a millisecond.
+    /// The value is not a whole number of milliseconds.
     TooFine,
-    /// Not a number followed by letters.
+    /// The text does not start with a valid number.
     NoNumber,
 }
 
 const UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
-/// Other spellings of units, with the right one.
+/// Common alternative spellings of units, each with the accepted spelling.
 const OTHER_UNITS: [(&str, &str); 17] = [
     ("msec", "ms"),
     ("msecs", "ms"),
@@ -43,7 +45,7 @@ const OTHER_UNITS: [(&str, &str); 17] = [
     ("hours", "h"),
 ];
 
-/// Reads a duration. Digits are bounded so that the arithmetic cannot overflow.
+/// Parses a duration. The number of digits is limited so that the arithmetic cannot overflow.
 pub(crate) fn parse(text: &str) -> Result<Duration, NotADuration> {
     let split = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, unit) = text.split_at(split);
@@ -73,7 +75,7 @@ pub(crate) fn parse(text: &str) -> Result<Duration, NotADuration> {
     Ok(Duration::from_millis(u64::try_from(scaled / scale).unwrap_or(u64::MAX)))
 }
 
-/// Completes a bare number with each unit that gives a duration which `fits` accepts.
+/// Appends each unit to a bare number and returns the resulting durations that `fits` accepts.
 pub(crate) fn with_units(number: &str, fits: impl Fn(Duration) -> bool) -> Vec<String> {
     let complete = |(unit, _): &(&str, u64)| format!("{number}{unit}");
     UNITS.iter().rev().map(complete).filter(|text| parse(text).is_ok_and(&fits)).collect()
@@ -90,7 +92,7 @@ fn right_unit(number: &str, unit: &str) -> Option<String> {
     known.or(meant).map(|right| format!("{number}{right}"))
 }
 
-/// Prints a duration in the largest unit that divides it; [`parse`] reads it back to the same value.
+/// Formats a duration in the largest unit that divides it evenly. The result round-trips through [`parse`].
 pub(crate) fn print(duration: Duration) -> String {
     let ms = duration.as_millis();
     if ms == 0 {
@@ -108,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_people_write() {
+    fn parses_valid_durations() {
         for (text, ms) in [
             ("100ms", 100),
             ("2s", 2_000),
@@ -125,13 +127,13 @@ mod tests {
     }
 
     #[test]
-    fn a_number_beyond_all_limits_is_simply_long() {
+    fn huge_durations_saturate() {
         assert_eq!(parse("9999999999999s"), Ok(Duration::MAX));
         assert!(parse("999999999999h").unwrap() > Duration::from_secs(1 << 40));
     }
 
     #[test]
-    fn says_why_it_does_not() {
+    fn reports_why_a_duration_is_invalid() {
         let unit = |right: &str| NotADuration::Unit { right: Some(right.to_owned()) };
         for (text, why) in [
             ("100", NotADuration::NoUnit),
@@ -155,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn print_is_the_inverse() {
+    fn print_round_trips_through_parse() {
         for (ms, text) in [(0, "0s"), (100, "100ms"), (1_000, "1s"), (600_000, "10m"), (90_000, "90s")] {
             assert_eq!(print(Duration::from_millis(ms)), text);
             assert_eq!(parse(text), Ok(Duration::from_millis(ms)));

@@ -8,19 +8,19 @@ use crate::schema::{self, Key, Section};
 use crate::slot::Slot;
 use crate::tree::{Node, Value};
 
-/// Key of YAML 1.1 that copies another mapping; the keys that it would copy do not count as missing.
+/// The YAML 1.1 merge key, which copies in another mapping. If it is present, missing keys are not reported.
 const MERGE_KEY: &str = "<<";
 
 /// The known keys of a mapping.
 pub(crate) struct Fields<'n> {
-    /// Position of the mapping's beginning.
+    /// Position where the mapping starts.
     pub(crate) at: Pos,
     section: &'static Section,
     slots: HashMap<&'static str, Slot<'n>>,
 }
 
 impl<'n> Fields<'n> {
-    /// Opens a mapping and reports all that is wrong with its keys. Returns `None` if the value is no mapping.
+    /// Opens a mapping and reports any problems with its keys. Returns `None` if the value is not a mapping.
     pub(crate) fn open(slot: &Slot<'n>, section: &'static Section, sink: &mut Sink) -> Option<Self> {
         let entries = match &slot.node.value {
             Value::Mapping(entries) => entries,
@@ -51,7 +51,7 @@ impl<'n> Fields<'n> {
         Some(fields)
     }
 
-    /// The value of a key, if the mapping has it.
+    /// Returns the value of a key, if present.
     pub(crate) fn get(&self, name: &str) -> Option<&Slot<'n>> {
         debug_assert!(self.section.names().any(|known| known == name), "{name} is not in the schema");
         self.slots.get(name)
@@ -63,7 +63,7 @@ impl<'n> Fields<'n> {
             .expected(key.expected);
     }
 
-    /// The schema's entry of a key.
+    /// Returns the schema entry for a key.
     pub(crate) fn key(&self, name: &str) -> Option<&'static Key> {
         self.section.keys.iter().find(|key| key.name == name)
     }
@@ -96,8 +96,8 @@ impl<'n> Fields<'n> {
         self.slots.insert(key.name, Slot::of_key(key.name, key.expected, key_at, node));
     }
 
-    /// Reports an unknown key. One that is plainly a misspelt key of this mapping is then read as that key, so that its value is
-    /// checked in the same run and the right key does not count as missing.
+    /// Reports an unknown key. An obvious misspelling of a known key is then treated as that key, so that its value is
+    /// validated in the same run and the intended key is not reported as missing.
     fn unknown(&mut self, name: &str, at: Pos, node: &'n Node, sink: &mut Sink) {
         let here = self.section;
         let absent: Vec<&'static str> =
@@ -134,7 +134,7 @@ impl<'n> Fields<'n> {
     }
 }
 
-/// The other sections that have a key of this name.
+/// Returns the other sections that have a key with this name.
 fn places(name: &str, here: &Section) -> Vec<&'static str> {
     others(here)
         .filter(|section| section.names().any(|known| known == name))

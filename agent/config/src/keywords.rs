@@ -1,10 +1,10 @@
-//! The keywords among which a key of the definition chooses, each list in one place.
+//! The keyword enums for config keys that take one of a fixed set of values.
 
 use std::fmt;
 
-/// A closed list of keywords, as they stand in the file.
+/// A fixed set of keywords that can appear in the config file.
 pub trait Keyword: Copy + Eq + fmt::Debug + 'static {
-    /// Every keyword of the list, in the order in which messages name them.
+    /// All keywords, in the order in which error messages list them.
     const ALL: &'static [Self];
     /// The keyword as written in the file.
     fn as_str(self) -> &'static str;
@@ -32,13 +32,14 @@ macro_rules! keywords {
 }
 
 keywords! {
-    /// Way in which frames for the cluster MAC reach every host.
+    /// How frames for the cluster MAC are delivered to every host.
     Link {
-        /// A unicast cluster MAC that no frame ever carries as its source, so switches flood.
+        /// A unicast cluster MAC that is never used as a source address, so switches flood frames sent to it.
         Unicast = "unicast",
         /// A multicast cluster MAC; hosts keep their own unicast MAC.
         Multicast = "multicast",
-        /// A multicast cluster MAC joined by IGMP, so snooping switches deliver to hosts only.
+        /// A multicast cluster MAC whose group is joined with IGMP, so snooping switches deliver frames only to cluster
+        /// hosts.
         Igmp = "igmp",
     }
 
@@ -52,45 +53,45 @@ keywords! {
         ClientPort = "client-port",
     }
 
-    /// Behaviour of a host that sees only a part of the cluster.
+    /// How a host behaves during a network partition.
     Partition {
         /// Each side serves the clients that reach it.
         Serve = "serve",
-        /// A side with less than half of the configured hosts falls silent.
+        /// A side with fewer than half of the configured hosts stops serving.
         Majority = "majority",
     }
 
-    /// Whether packets of other hosts' slices are dropped by XDP, before the kernel makes a socket buffer of them.
+    /// Whether XDP drops packets for other hosts' slices before the kernel allocates a socket buffer for them.
     Xdp {
-        /// No: nftables drops them.
+        /// XDP is not used, and nftables drops the packets.
         Off = "off",
-        /// In the driver if it supports that, else not at all.
+        /// Use native XDP if the driver supports it, and no XDP otherwise.
         Auto = "auto",
-        /// In the driver.
+        /// Use native XDP, which runs in the driver.
         Native = "native",
-        /// In the kernel's generic hook.
+        /// Use the kernel's generic XDP hook.
         Generic = "generic",
     }
 
-    /// Hosts that serve a service.
+    /// How many hosts serve a service at the same time.
     Mode {
         /// Every eligible host serves its slices.
         Shared = "shared",
         /// One eligible host serves all clients.
         Single = "single",
-        /// No host serves it.
+        /// No host serves the service.
         Off = "off",
     }
 
     /// Behaviour of a service when every eligible host is unhealthy.
     AllFailed {
-        /// The eligible hosts go on serving: the checks may be wrong.
+        /// The eligible hosts keep serving, in case the health checks are wrong.
         Serve = "serve",
-        /// No host serves it.
+        /// No host serves the service.
         Silent = "silent",
     }
 
-    /// Encapsulation of packets for a real server.
+    /// The encapsulation used to tunnel packets to a real server.
     TunnelType {
         /// IP in IP.
         Ipip = "ipip",
@@ -100,7 +101,7 @@ keywords! {
         Gre = "gre",
     }
 
-    /// Types of DNS records that a check can ask for.
+    /// DNS record types that a health check can query.
     RecordType {
         /// An IPv4 address.
         A = "A",
@@ -112,9 +113,9 @@ keywords! {
         Ns = "NS",
         /// A mail exchanger.
         Mx = "MX",
-        /// A text.
+        /// A text record.
         Txt = "TXT",
-        /// The name of an address.
+        /// A pointer record, used for reverse lookups.
         Ptr = "PTR",
         /// A canonical name.
         Cname = "CNAME",
@@ -126,21 +127,21 @@ keywords! {
     Rcode {
         /// 0: no error.
         NoError = "NOERROR",
-        /// 1: the server cannot read the query.
+        /// 1: the server could not parse the query.
         FormErr = "FORMERR",
-        /// 2: the server has a problem of its own.
+        /// 2: the server had an internal failure.
         ServFail = "SERVFAIL",
         /// 3: the name does not exist.
         NxDomain = "NXDOMAIN",
-        /// 4: the server does not know this kind of query.
+        /// 4: the server does not support this kind of query.
         NotImp = "NOTIMP",
-        /// 5: the server refuses by policy.
+        /// 5: the server refused the query for policy reasons.
         Refused = "REFUSED",
         /// 9: the server is not authoritative for the zone.
         NotAuth = "NOTAUTH",
     }
 
-    /// Transport protocols that a service may take.
+    /// Transport protocols that a service can match.
     Protocol {
         /// TCP.
         Tcp = "tcp",
@@ -148,51 +149,51 @@ keywords! {
         Udp = "udp",
     }
 
-    /// Protocols without ports that a service may take beside its ports.
+    /// Protocols without ports that a service can match in addition to its ports.
     Portless {
-        /// Authentication headers of IPsec.
+        /// IPsec Authentication Header.
         Ah = "ah",
-        /// Encrypted packets of IPsec.
+        /// IPsec Encapsulating Security Payload.
         Esp = "esp",
-        /// Generic routing encapsulation, as PPTP uses it.
+        /// Generic routing encapsulation, as used by PPTP.
         Gre = "gre",
-        /// L2TP without UDP.
+        /// L2TP directly over IP.
         L2tp = "l2tp",
     }
 
-    /// Packets of a service that conntrack sees.
+    /// Which of a service's packets are tracked by conntrack.
     Track {
-        /// TCP, so that connections survive when slices move; nothing else.
+        /// Track only TCP, so that connections survive when slices move.
         Auto = "auto",
-        /// All packets: for NAT on the shared addresses.
+        /// Track all packets, as required for NAT on the VIPs.
         Always = "always",
-        /// The same; and UDP sessions stay on their host when their slice moves, as connections do.
+        /// Track all packets, and also keep UDP sessions on their host when their slice moves, like TCP connections.
         Sessions = "sessions",
-        /// No packets; connections break when their slice moves.
+        /// Track nothing. Connections break when their slice moves.
         Never = "never",
     }
 
-    /// Way in which a director forwards packets to real servers.
+    /// How a director forwards packets to real servers.
     Method {
-        /// Addresses rewritten both ways; answers return through the director.
+        /// Addresses are rewritten in both directions, and replies return through the director.
         Nat = "nat",
-        /// Only the frame's destination changes; servers answer clients themselves.
+        /// Only the destination MAC address is rewritten, and servers reply directly to clients.
         Direct = "direct",
-        /// Packets wrapped in IP; servers answer clients themselves.
+        /// Packets are encapsulated in IP, and servers reply directly to clients.
         Tunnel = "tunnel",
     }
 
-    /// Part of the kernel that forwards.
+    /// The kernel subsystem that forwards packets.
     Engine {
-        /// `nft`, and `ipvs` for settings that only IPVS has.
+        /// Use `nft`, unless a setting requires `ipvs`.
         Auto = "auto",
-        /// The kernel's IP virtual server.
+        /// The kernel's IP Virtual Server (IPVS).
         Ipvs = "ipvs",
-        /// nftables alone.
+        /// nftables only.
         Nft = "nft",
     }
 
-    /// Rule by which a director picks a server for a new connection; the names are IPVS's.
+    /// The algorithm that a director uses to pick a server for a new connection. The names match those of IPVS.
     Scheduler {
         /// Round robin.
         Rr = "rr",
@@ -222,18 +223,18 @@ keywords! {
         Ovf = "ovf",
     }
 
-    /// Flags of an IPVS service, by the names of ipvsadm. A scheduler's flags are bits whose meaning depends on the
-    /// scheduler: `sh-fallback`, `mh-fallback` and `flag-1` are one bit, `sh-port`, `mh-port` and `flag-2` another.
+    /// IPVS service flags, named as in ipvsadm. Scheduler flags are bits whose meaning depends on the scheduler:
+    /// `sh-fallback`, `mh-fallback` and `flag-1` share one bit, and `sh-port`, `mh-port` and `flag-2` share another.
     Flag {
-        /// Each UDP datagram is scheduled by itself.
+        /// Each UDP datagram is scheduled independently.
         Ops = "ops",
-        /// `sh`: another server if the hash leads to one that cannot take the client.
+        /// For `sh`: fall back to another server if the selected one is unavailable.
         ShFallback = "sh-fallback",
-        /// `sh`: the hash covers the client's port.
+        /// For `sh`: include the client's port in the hash.
         ShPort = "sh-port",
-        /// `mh`: another server if the hash leads to one that cannot take the client.
+        /// For `mh`: fall back to another server if the selected one is unavailable.
         MhFallback = "mh-fallback",
-        /// `mh`: the hash covers the client's port.
+        /// For `mh`: include the client's port in the hash.
         MhPort = "mh-port",
         /// The scheduler's first flag.
         Flag1 = "flag-1",
@@ -245,7 +246,7 @@ keywords! {
 }
 
 impl Portless {
-    /// Its number in IP headers.
+    /// Returns the IP protocol number.
     #[must_use]
     pub fn number(self) -> u8 {
         match self {

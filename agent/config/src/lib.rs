@@ -1,16 +1,16 @@
-//! The cluster definition: the one YAML file that is the same on every host.
+//! Parses and validates the cluster configuration, a single YAML file that is identical on every host.
 //!
-//! [`parse`] turns its text into a [`Definition`], or into [`Problems`]: every error of the file at
-//! once, each with file, line, column, what was expected and the nearest right name. The crate is
-//! pure: text in, data or problems out. It opens no file, asks no clock and knows no network.
+//! [`parse`] turns the text into a [`Definition`], or into [`Problems`], which lists all errors in the file at once.
+//! Each error has the file, line and column, what was expected, and the closest valid name. The crate is pure: it does
+//! not access files, clocks or the network.
 //!
-//! The order of reading: `tree` (text to nodes with positions) → `schema` (the keys of each section) →
-//! `fields` and `slot` (one mapping, one value) → `read/*` (one file per part of the definition, with
-//! the rules that tie parts together) → [`Definition`]. `print` is the reverse.
+//! Parsing proceeds in stages: `tree` (converts text to nodes with positions) → `schema` (lists the keys of each
+//! section) → `fields` and `slot` (validate one mapping and one value) → `read/*` (one file per config section,
+//! including the rules that relate sections) → [`Definition`]. `print` does the reverse.
 //!
-//! Deliberately absent: serde's derive. It stops at the first error, and it hands numbers over
-//! without the text that the user typed (`0x50`, `1e3`). So the tree is built from the events of the
-//! parser under serde-saphyr, and the reader sees the raw words.
+//! The crate deliberately avoids serde's derive, which stops at the first error and yields numbers without the text
+//! that the user typed (`0x50`, `1e3`). Instead, the tree is built from the events of the parser underlying
+//! serde-saphyr, which preserves the raw text.
 
 mod address;
 mod bytes;
@@ -56,15 +56,16 @@ pub use notes::Note;
 pub use print::services_to_yaml;
 pub use problem::{Problem, Problems};
 
-/// Parses and validates one cluster definition.
+/// Parses and validates a cluster configuration.
 ///
-/// `file_name` appears in messages only; no file is opened. Relative paths in the result (such as [`Definition::secret_file`])
-/// are as written: they are relative to the file, whose directory the caller knows.
+/// `file_name` is only used in messages, and no file is opened. Relative paths in the result (such as
+/// [`Definition::secret_file`]) are returned as written. The caller must resolve them against the directory of the
+/// config file.
 ///
 /// # Errors
 ///
-/// [`Problems`]: everything that is wrong, in the order of the file. If the text is not YAML at all, that is the only problem,
-/// since the rest cannot be trusted.
+/// Returns [`Problems`] with all errors in file order. If the text is not valid YAML, only the syntax error is
+/// reported, because the rest cannot be trusted.
 pub fn parse(file_name: &str, text: &str) -> Result<Definition, Problems> {
     let mut sink = problem::Sink::default();
     let definition = tree::build(text, &mut sink).and_then(|root| read::definition(&root, &mut sink));

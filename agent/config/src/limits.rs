@@ -1,35 +1,38 @@
-//! Limits on the size of a definition. Each is set where a mistake or an attack begins, far above the size of real clusters.
+//! Limits on the size of a configuration. They are far above the size of real clusters and only guard against mistakes
+//! and attacks.
 
-/// Bytes of text. 256 hosts and 64 services of 256 servers, generously commented, stay below it.
+/// Maximum file size in bytes. This is enough for 256 hosts and 64 services with 256 servers each, with generous
+/// comments.
 pub const MAX_TEXT_BYTES: usize = 1 << 20;
-/// YAML nodes after aliases have been written out, so that an alias bomb ends early.
+/// Maximum number of YAML nodes after alias expansion, which stops alias bombs early.
 pub const MAX_NODES: usize = 100_000;
-/// Levels of nested lists and mappings; the deepest right definition has six.
+/// Maximum nesting depth of lists and mappings. A valid config needs at most six levels.
 pub const MAX_DEPTH: usize = 32;
-/// Shared addresses.
+/// Maximum number of VIPs.
 pub const MAX_VIPS: usize = 64;
-/// Cluster members: the size up to which gossip and the ownership table have been tried.
+/// Maximum number of hosts. Gossip and the ownership table have been tested up to this size.
 pub const MAX_HOSTS: usize = 256;
-/// Fewest slices: fewer cannot be divided evenly.
+/// Minimum number of slices. Fewer could not be distributed evenly.
 pub const MIN_SLICES: u32 = 16;
-/// Most slices: more buy no better balance and cost time at every change of owner.
+/// Maximum number of slices. More would not improve the balance and would slow down every ownership change.
 pub const MAX_SLICES: u32 = 4096;
-/// Slices if the definition names no number.
+/// Default number of slices.
 pub const DEFAULT_SLICES: u32 = 1024;
-/// Largest weight of a host.
+/// Maximum weight of a host.
 pub const MAX_WEIGHT: u8 = 100;
-/// Services.
+/// Maximum number of services.
 pub const MAX_SERVICES: usize = 64;
-/// Entries in one service's `ports`.
+/// Maximum number of entries in a service's `ports`.
 pub const MAX_PORTS: usize = 64;
-/// Real servers of one service.
+/// Maximum number of real servers per service.
 pub const MAX_SERVERS: usize = 256;
-/// The device that the agent makes on each host to hold the shared addresses; so no host can name it as its own interface.
+/// The interface that the agent creates on each host to hold the VIPs. A host cannot use this name for its `interface`.
 pub const SHARED_DEVICE: &str = "onemac0";
-/// The device that the agent makes for the gateway of real servers.
+/// The interface that the agent creates for the real servers' gateway.
 pub const GATEWAY_DEVICE: &str = "onemac1";
 
-/// Whether an agent makes a device of this name: one of the two above, or one with `-NAME` for a further agent of a host.
+/// Whether this is the name of an interface that an agent creates: one of the two names above, optionally with the
+/// suffix `-NAME` for an additional instance on the same host.
 #[must_use]
 pub fn is_agents_device(name: &str) -> bool {
     matches!(name.split('-').next(), Some(SHARED_DEVICE | GATEWAY_DEVICE))

@@ -1,4 +1,4 @@
-//! MAC addresses, and the one that `mac: auto` stands for.
+//! MAC addresses, and the derivation of the address for `mac: auto`.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -6,23 +6,23 @@ use std::str::FromStr;
 
 use crate::keywords::Link;
 
-/// A 48-bit MAC address, in the order of the wire.
+/// A 48-bit MAC address in network byte order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MacAddr([u8; 6]);
 
-/// A text that is no MAC address.
+/// The error returned when a string is not a valid MAC address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a MAC address; expected six pairs of hex digits such as `02:bf:c0:00:02:35`")]
 pub struct MacParseError(String);
 
 impl MacAddr {
-    /// An address from its six octets.
+    /// Creates an address from its six octets.
     #[must_use]
     pub const fn new(octets: [u8; 6]) -> Self {
         Self(octets)
     }
 
-    /// The six octets in the order of the wire.
+    /// Returns the six octets in network byte order.
     #[must_use]
     pub const fn octets(self) -> [u8; 6] {
         self.0
@@ -34,17 +34,17 @@ impl MacAddr {
         self.0[0] & 1 != 0
     }
 
-    /// Whether the address is locally administered, that is, not a manufacturer's.
+    /// Whether the address is locally administered rather than assigned by a manufacturer.
     #[must_use]
     pub const fn is_local(self) -> bool {
         self.0[0] & 2 != 0
     }
 
-    /// The address that `mac: auto` stands for, as Windows NLB builds it: `02:bf` (unicast) or `03:bf`
-    /// (multicast) and the four octets of the first IPv4 VIP, or `01:00:5e:7f` (igmp) and its last two.
-    /// A cluster without an IPv4 VIP uses the last four octets of its first IPv6 VIP in the same places.
+    /// Derives the address for `mac: auto` in the same way as Windows NLB: `02:bf` (unicast) or `03:bf` (multicast)
+    /// followed by the four octets of the first IPv4 VIP, or `01:00:5e:7f` (igmp) followed by its last two octets. A
+    /// cluster without an IPv4 VIP uses the last four octets of its first IPv6 VIP instead.
     ///
-    /// `None` only for an empty list.
+    /// Returns `None` only if `vips` is empty.
     #[must_use]
     pub fn auto(link: Link, vips: &[IpAddr]) -> Option<Self> {
         let first = vips.iter().find(|vip| vip.is_ipv4()).or(vips.first())?;
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn auto_follows_the_first_v4_vip_wherever_it_stands() {
+    fn auto_uses_the_first_ipv4_vip() {
         let vips = ["2001:db8::a1b2:c3d4".parse().unwrap(), "192.0.2.53".parse().unwrap()];
         let auto = |link| MacAddr::auto(link, &vips).unwrap().to_string();
         assert_eq!(auto(Link::Unicast), "02:bf:c0:00:02:35");
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn only_six_colon_separated_pairs_are_a_mac() {
+    fn parse_requires_six_colon_separated_pairs() {
         assert_eq!("02:BF:c0:00:02:35".parse::<MacAddr>().unwrap().to_string(), "02:bf:c0:00:02:35");
         for wrong in
             ["", "02", "02:bf:c0:00:02", "02:bf:c0:00:02:35:01", "2:bf:c0:00:02:35", "+2:bf:c0:00:02:35"]

@@ -1,4 +1,4 @@
-//! The definition as data. All values have passed validation; only keys without a default are optional.
+//! The parsed configuration. All values have been validated, and only keys without a default are optional.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -13,45 +13,45 @@ use crate::keywords::{
 };
 use crate::mac::MacAddr;
 
-/// One cluster, the same on all of its hosts.
+/// The configuration of a cluster, which is identical on all of its hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Definition {
     /// The cluster's name, `[a-z0-9-]`, 1 to 32 characters.
     pub cluster: String,
-    /// Path of the shared secret as written: relative to the definition's file.
+    /// Path of the shared secret as written in the config, relative to the config file.
     pub secret_file: PathBuf,
-    /// The shared addresses in the order of the file, 1 to 64, none twice.
+    /// The VIPs in file order. There are 1 to 64, without duplicates.
     pub vips: Vec<IpAddr>,
     /// Prefix lengths of the VIPs that were written with one. Host prefixes (`/32` and `/128`) are the default and are not stored.
     pub vip_prefixes: BTreeMap<IpAddr, u8>,
     /// The cluster MAC address; `auto` is already resolved.
     pub mac: MacAddr,
-    /// Way in which frames reach every host.
+    /// How frames are delivered to every host.
     pub link: Link,
-    /// Parts of the client hash space: a power of two, 16 to 4,096.
+    /// Number of hash buckets that clients are divided into: a power of two from 16 to 4,096.
     pub slices: u32,
     /// Part of the client's address that is hashed.
     pub affinity: Affinity,
-    /// Behaviour of a side that is cut off.
+    /// How hosts behave during a network partition.
     pub partition: Partition,
-    /// Whether the shared addresses are clients' router: hosts forward what comes for other addresses.
+    /// Whether clients use the VIPs as their router. If so, hosts forward packets addressed to other destinations.
     pub router: bool,
-    /// Heartbeat, lease, drain.
+    /// The heartbeat interval, lease duration and drain timeout.
     pub timing: Timing,
-    /// HTTP server for metrics and the read-only page; `None`: none.
+    /// The HTTP server for metrics and the read-only status page, or `None` if disabled.
     pub metrics: Option<Metrics>,
-    /// Synchronisation of connections between the directors' IPVS; `None`: none.
+    /// IPVS connection synchronisation between directors, or `None` if disabled.
     pub sync: Option<ConnectionSync>,
-    /// Timeouts of idle connections in the kernel's IPVS; `None`: unchanged.
+    /// IPVS idle connection timeouts, or `None` to leave the kernel's values unchanged.
     pub ipvs_timeouts: Option<IpvsTimeouts>,
     /// Whether and how packets are dropped by XDP.
     pub xdp: Xdp,
-    /// The command that gets each event as JSON on its standard input: the absolute path of a program, and its
-    /// arguments. Empty: none.
+    /// The command that receives each event as JSON on standard input: an absolute path followed by arguments. Empty if
+    /// there is no hook.
     pub on_event: Vec<String>,
-    /// The members in the order of the file, 1 to 256; names and gossip addresses are unique.
+    /// The cluster's hosts in file order, 1 to 256. Names and gossip addresses are unique.
     pub hosts: Vec<Host>,
-    /// The services in the order of the file. Empty: the one service `default` takes everything.
+    /// The services in file order. If empty, the implicit service `default` handles all traffic.
     pub services: Vec<Service>,
 }
 
@@ -67,30 +67,30 @@ impl Definition {
         self.hosts.iter().any(|host| host.gossip.ip() == address)
     }
 
-    /// The service of that name, if the definition has it.
+    /// Returns the service with this name, if any.
     #[must_use]
     pub fn service(&self, name: &str) -> Option<&Service> {
         self.services.iter().find(|service| service.name == name)
     }
 
-    /// The host of that name; host names compare without regard to case.
+    /// Returns the host with this name, compared case-insensitively.
     #[must_use]
     pub fn host(&self, name: &str) -> Option<&Host> {
         self.hosts.iter().find(|host| host.name.eq_ignore_ascii_case(name))
     }
 }
 
-/// The synchronisation of connections by the kernel's IPVS, which has one for all services.
+/// Settings for IPVS connection synchronisation, which the kernel applies to all services.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ConnectionSync {
-    /// Device on which directors exchange connections. The messages are not authenticated.
+    /// The interface on which directors exchange connection state. The messages are not authenticated.
     pub interface: String,
-    /// Number of the group of directors that exchange connections, 1 to 255.
+    /// ID of the group of directors that exchange connection state, 1 to 255.
     pub id: u8,
 }
 
-/// Timeouts of the kernel's IPVS, which has them for all services at once. Whole seconds, 1 s to 20 days; `None` leaves one as
-/// it is.
+/// IPVS timeouts, which the kernel applies to all services. Each is a whole number of seconds from 1 s to 20 days, or
+/// `None` to leave it unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct IpvsTimeouts {
     /// Timeout of established TCP connections.
@@ -106,9 +106,9 @@ pub struct IpvsTimeouts {
 pub struct Timing {
     /// Time between two heartbeats, 10 ms to 10 s.
     pub heartbeat: Duration,
-    /// Time for which a kernel accepts packets without a renewal by its agent: five heartbeats to 60 s.
+    /// How long the kernel keeps accepting packets without a renewal from the agent, from five heartbeats to 60 s.
     pub lease: Duration,
-    /// Time for which a slice may keep its connections on the former owner, 0 s to 24 h.
+    /// How long existing connections may stay on a slice's previous owner, 0 s to 24 h.
     pub drain_timeout: Duration,
 }
 
@@ -122,29 +122,29 @@ impl Default for Timing {
     }
 }
 
-/// The HTTP server for Prometheus and people.
+/// Settings for the HTTP server that provides Prometheus metrics and the status page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Metrics {
-    /// Address and port on which it listens, on every host.
+    /// The address and port to listen on, on every host.
     pub listen: SocketAddr,
 }
 
 /// A cluster member.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Host {
-    /// Name of the host, as `--host` or the machine's hostname gives it.
+    /// The host's name, which must match `--host` or the machine's hostname.
     pub name: String,
     /// Address and port on which the agent listens for other agents.
     pub gossip: SocketAddr,
-    /// The device on which clients arrive.
+    /// The interface on which client traffic arrives.
     pub interface: String,
-    /// Share of the slices in proportion to the other weights, 0 to 100.
+    /// The host's share of the slices relative to the other hosts, 0 to 100.
     pub weight: u8,
     /// Whether this host accepts a configuration that `onemac apply` sends from another host.
     pub accept_apply: bool,
 }
 
-/// Ports first to last, both included.
+/// An inclusive range of ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PortRange {
     /// The lowest port, at least 1.
@@ -154,13 +154,13 @@ pub struct PortRange {
 }
 
 impl PortRange {
-    /// The range of one port.
+    /// Creates a range that contains a single port.
     #[must_use]
     pub const fn one(port: u16) -> Self {
         Self { first: port, last: port }
     }
 
-    /// Whether the range has the port.
+    /// Whether the range contains the port.
     #[must_use]
     pub const fn has(self, port: u16) -> bool {
         self.first <= port && port <= self.last
@@ -173,47 +173,50 @@ impl PortRange {
     }
 }
 
-/// Ports that have their own set of eligible hosts.
+/// A set of ports with its own set of eligible hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Service {
-    /// Name of the service; `default` takes all packets that no other service takes.
+    /// The service's name. The service `default` handles all packets that match no other service.
     pub name: String,
-    /// Ports in the order of the file; empty for `default` and only there.
+    /// The ports in file order. Empty only for `default`.
     pub ports: Vec<PortRange>,
-    /// Protocols, sorted; empty for `default`, which takes all.
+    /// The protocols, sorted. Empty for `default`, which matches all protocols.
     pub protocols: Vec<Protocol>,
-    /// Protocols without ports that it takes too, sorted.
+    /// Protocols without ports that the service also matches, sorted.
     pub portless: Vec<Portless>,
-    /// Whether all eligible hosts share the service, one serves it, or none.
+    /// Whether the service is served by all eligible hosts, by one, or by none.
     pub mode: Mode,
-    /// The hosts that may serve it, most preferred first, each once. Empty: every host of the definition in its order, with its
-    /// own weight.
+    /// The hosts that may serve the service, in order of preference and without duplicates. If empty, all hosts may
+    /// serve it, in config order and with their own weights.
     pub hosts: Vec<ServiceHost>,
-    /// With [`Mode::Single`]: whether a more preferred host that returns takes the service over again.
+    /// With [`Mode::Single`], whether a more preferred host takes the service back when it recovers.
     pub preempt: bool,
-    /// The service that this one follows: each client has the same host for both, and `mode`, `hosts`, `preempt` and `affinity`
-    /// are those of that service.
+    /// The service that this one follows. Each client reaches the same host for both, and `mode`, `hosts`, `preempt`
+    /// and `affinity` are inherited from that service.
     pub follows: Option<String>,
-    /// With `preempt`: how long a preferred host could have served before it takes the service over, 1 s to 1 h; `None`: it does at once.
+    /// With `preempt`, how long a preferred host must be able to serve before it takes over, 1 s to 1 h. If `None`, it
+    /// takes over immediately.
     pub preempt_delay: Option<Duration>,
-    /// With [`Mode::Single`]: whether the service's connections end when it moves to another host, before that host accepts.
+    /// With [`Mode::Single`], whether existing connections are terminated when the service moves, before the new host
+    /// starts accepting traffic.
     pub cut_connections: bool,
-    /// Part of the client's address that is hashed: the service's own setting, else the definition's.
+    /// The part of the client's address that is hashed. Defaults to the cluster-wide setting.
     pub affinity: Affinity,
-    /// Packets of the service that conntrack sees.
+    /// Which of the service's packets are tracked by conntrack.
     pub track: Track,
-    /// The VIPs of the service, in the definition's order. Empty: all.
+    /// The service's VIPs in config order. An empty list means all VIPs.
     pub vips: Vec<IpAddr>,
     /// Behaviour when every eligible host is unhealthy.
     pub all_failed: AllFailed,
-    /// Health check of a host's own server.
+    /// The health check for the server that runs on each host.
     pub check: Option<Check>,
     /// Real servers in director mode.
     pub backends: Option<Backends>,
 }
 
 impl Service {
-    /// Whether it takes everything for its addresses, also what has no ports: it has all ports of both protocols.
+    /// Whether the service matches all traffic to its VIPs, including protocols without ports. This requires all TCP
+    /// and UDP ports.
     #[must_use]
     pub fn takes_all(&self) -> bool {
         self.ports.contains(&PortRange { first: 1, last: u16::MAX })
@@ -222,8 +225,8 @@ impl Service {
             && self.affinity != Affinity::ClientPort
     }
 
-    /// The port at which its servers are tried: the check's port if the service has it, else the first port of the service on
-    /// which a server may listen. `None` for a service of every port.
+    /// Returns the port on which to probe the service's servers: the check's port if it belongs to the service, or else
+    /// the first service port that a server might listen on. Returns `None` for a service without a port list.
     #[must_use]
     pub fn port_to_try(&self, of_check: Option<u16>) -> Option<u16> {
         let has = |port: &u16| self.ports.iter().any(|range| range.has(*port));
@@ -233,11 +236,11 @@ impl Service {
     }
 }
 
-/// Source port of FTP servers' data connections, on which no server listens (RFC 959, 5.2).
+/// The source port of FTP data connections. Servers do not listen on it (RFC 959, section 5.2).
 const FTP_DATA: u16 = 20;
 
 impl Default for Service {
-    /// The service `default` if the definition has none.
+    /// Returns the implicit `default` service, which is used if the config does not define one.
     fn default() -> Self {
         Self {
             name: "default".to_owned(),
@@ -263,102 +266,102 @@ impl Default for Service {
 /// A host that may serve a service.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ServiceHost {
-    /// Name of the host as the definition's `hosts` spells it. If that has one host only, a future host may be named;
-    /// [`Definition::not_yet`] reports it, so no agent runs with it.
+    /// The host's name as spelled in the top-level `hosts`. A single-host config may name a host that will be added
+    /// later. [`Definition::not_yet`] reports that, so an agent never runs with such a config.
     pub name: String,
-    /// Weight of the host in this service, 0 to 100; `None`: the host's own weight. With [`Mode::Single`] only 0 has a
-    /// meaning.
+    /// The host's weight for this service, 0 to 100, or `None` to use the host's own weight. With [`Mode::Single`], it
+    /// only matters whether the weight is 0.
     pub weight: Option<u8>,
 }
 
 /// A health check.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Check {
-    /// The request of the check.
+    /// The type of check and its parameters.
     pub kind: CheckKind,
-    /// The port; `None` stands for the service's first port, or the real server's. Always `None` for
+    /// The port to check, or `None` for the service's first port or the real server's port. Always `None` for
     /// [`CheckKind::Exec`].
     pub port: Option<u16>,
-    /// Time between two tries, 100 ms to 1 h.
+    /// Time between attempts, 100 ms to 1 h.
     pub interval: Duration,
-    /// Time after which a try counts as failed, 10 ms to `interval`.
+    /// Time after which an attempt fails, from 10 ms to `interval`.
     pub timeout: Duration,
-    /// Failures in a row until the server is unhealthy, 1 to 100.
+    /// Number of consecutive failures after which the server is unhealthy, 1 to 100.
     pub fall: u8,
-    /// Successes in a row until the server is healthy, 1 to 100.
+    /// Number of consecutive successes after which the server is healthy, 1 to 100.
     pub rise: u8,
-    /// Whether the answer begins with a percentage, 0 to 100, of the real server's weight that it asks for. Only for real
-    /// servers, and with [`CheckKind::Http`] and [`CheckKind::Exec`].
+    /// Whether the response starts with a percentage (0 to 100) by which to scale the real server's weight. Only valid
+    /// for real servers, with [`CheckKind::Http`] or [`CheckKind::Exec`].
     pub feedback: bool,
 }
 
-/// Type of a health check: the condition for a successful try.
+/// The type of a health check. Each variant describes when an attempt succeeds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum CheckKind {
-    /// A TCP connection opens.
+    /// A TCP connection is established.
     Tcp,
     /// A TLS handshake succeeds.
     Tls {
-        /// Name and certificate.
+        /// Server name and certificate options.
         tls: TlsOptions,
     },
-    /// An HTTP request is answered.
+    /// An HTTP request gets the expected response.
     Http {
-        /// Name and certificate of `https`; `None` for `http`.
+        /// TLS options for `https`, or `None` for `http`.
         tls: Option<TlsOptions>,
-        /// The request's path, from `/`.
+        /// The request path, starting with `/`.
         path: String,
-        /// The `Host` header, with a port where one is written; `None` for the address.
+        /// The `Host` header, optionally with a port, or `None` to use the address.
         host: Option<String>,
-        /// Statuses that count as healthy; empty for any 2xx or 3xx.
+        /// Status codes that count as healthy. If empty, any 2xx or 3xx status does.
         status: Vec<RangeInclusive<u16>>,
         /// Name and value of a header that the response must have.
         header: Option<(String, String)>,
-        /// A text that the response's body must contain.
+        /// A string that the response body must contain.
         body: Option<String>,
-        /// The MD5 digest that the whole body must have, in 32 small hexadecimal digits.
+        /// The expected MD5 digest of the whole body, as 32 lowercase hex digits.
         digest: Option<String>,
     },
-    /// A datagram is not refused, or is answered.
+    /// A UDP datagram is not rejected, or gets the expected reply.
     Udp {
-        /// The datagram.
+        /// The payload to send.
         send: Bytes,
-        /// Beginning of the answer, empty for any; `None`: no answer is needed.
+        /// The expected prefix of the reply. If empty, any reply matches. If `None`, no reply is required.
         reply: Option<Bytes>,
     },
-    /// A DNS question is answered.
+    /// A DNS query gets the expected response.
     Dns {
-        /// Name in the question.
+        /// The name to query.
         query: String,
-        /// Type of record in the question.
+        /// The record type to query.
         record: RecordType,
         /// Response code that counts as healthy.
         rcode: Rcode,
-        /// The data that one record of the answer must have; addresses in their canonical text.
+        /// The data that at least one answer record must have. Addresses are in canonical text form.
         answer: Option<String>,
     },
-    /// An SMTP server greets and accepts EHLO.
+    /// An SMTP server sends its greeting and accepts EHLO.
     Smtp {
-        /// Name in the EHLO command; `None` for the host's own.
+        /// The name to send with EHLO, or `None` for the host's own name.
         host: Option<String>,
     },
-    /// A command exits with 0.
+    /// A command exits with status 0.
     Exec {
         /// The command and its arguments; the first is an absolute path.
         command: Vec<String>,
-        /// User who runs the command, by name or number.
+        /// The user to run the command as, by name or UID.
         user: Option<String>,
     },
 }
 
-/// Demands of a check on a certificate.
+/// TLS options for a health check.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TlsOptions {
-    /// The name that the client asks for (SNI) and that the certificate must bear; `None` for the address.
+    /// The server name to send (SNI) and to verify the certificate against, or `None` to use the address.
     pub name: Option<String>,
-    /// A PEM file of the certificates that are trusted, relative to the definition's file; `None` for the system's.
+    /// A PEM file of trusted certificates, relative to the config file, or `None` to use the system's trust store.
     pub ca: Option<PathBuf>,
-    /// Whether the certificate is verified at all.
+    /// Whether to verify the server's certificate.
     pub verify: bool,
     /// The certificate to present if the server requests one.
     pub client: Option<ClientCertificate>,
@@ -379,64 +382,68 @@ impl Default for TlsOptions {
     }
 }
 
-/// Real servers of a service, and the way to forward to them.
+/// The real servers of a service and how to forward traffic to them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Backends {
-    /// Way in which packets reach the servers.
+    /// How packets are forwarded to the servers.
     pub method: Method,
-    /// With [`Method::Tunnel`]: encapsulation of the packets.
+    /// The encapsulation to use with [`Method::Tunnel`].
     pub tunnel: Tunnel,
-    /// Part of the kernel that forwards.
+    /// The kernel subsystem that forwards packets.
     pub engine: Engine,
-    /// Rule by which a server is picked.
+    /// The algorithm that picks a server for each new connection.
     pub scheduler: Scheduler,
-    /// Flags of the scheduler and the service, sorted, each once.
+    /// Scheduler and service flags, sorted and without duplicates.
     pub flags: Vec<Flag>,
-    /// Time for which a client stays with its server, whole seconds, 1 s to 24 h.
+    /// How long a client sticks to its server, in whole seconds from 1 s to 24 h.
     pub persistence: Option<Duration>,
-    /// Size of the networks whose clients persistence keeps together; `None`: each address by itself. Only with `persistence`.
+    /// The size of the client networks that persistence treats as one client, or `None` to treat each address
+    /// separately. Only valid with `persistence`.
     pub netmask: Option<Netmask>,
-    /// The firewall mark of the one IPVS service for all ports, not 0, each in one service only; `None`: one IPVS service
-    /// for each address, protocol and port.
+    /// The firewall mark of a single IPVS virtual service that covers all ports. It is non-zero and unique among
+    /// services. If `None`, there is one virtual service per address, protocol and port.
     pub fwmark: Option<u32>,
-    /// The shared address through which servers send their answers. Only `nat` uses it; with another method
-    /// [`Definition::not_yet`] names it.
+    /// The VIP through which the servers route their replies. Only `nat` uses it, and with any other method
+    /// [`Definition::not_yet`] reports it.
     pub gateway: Option<Gateway>,
-    /// With [`Method::Nat`]: whether servers see the director's address instead of the client's.
+    /// With [`Method::Nat`], whether servers see the director's address instead of the client's.
     pub snat: bool,
-    /// With [`Method::Nat`] and without `snat`: source address of the requests that test whether a server's answers come back; no
-    /// machine may have it. `None` stands for an address that no machine has anywhere.
+    /// With [`Method::Nat`] and without `snat`, the source address of the probes that verify a server's return path. No
+    /// machine may use this address. If `None`, an address that is not in use anywhere is chosen.
     pub test_client: Option<IpAddr>,
-    /// Fewest healthy servers; with fewer, the sorry server gets the clients.
+    /// The minimum number of healthy servers. Below it, clients are sent to the sorry server.
     pub quorum: Quorum,
-    /// The server for clients when there are fewer healthy servers than `quorum`.
+    /// The fallback server, used while fewer servers are healthy than `quorum` requires.
     pub sorry: Option<Sorry>,
-    /// Time in which a server that has become healthy reaches its weight, 1 s to 1 h; `None`: at once.
+    /// The time over which a recovered server ramps up to its full weight, 1 s to 1 h. If `None`, it gets its full
+    /// weight immediately.
     pub slow_start: Option<Duration>,
-    /// Whether a server that becomes unhealthy keeps its connections, while others are healthy.
+    /// Whether a server that becomes unhealthy keeps its connections as long as other servers are healthy.
     pub inhibit_on_failure: bool,
-    /// The real servers in the order of the file, 1 to 256.
+    /// The real servers in file order, 1 to 256.
     pub servers: Vec<Server>,
-    /// Health check of the real servers that have none of their own.
+    /// The health check for real servers that do not have their own.
     pub check: Option<Check>,
 }
 
-/// Fewest healthy servers that suffice.
+/// The minimum healthy capacity that a service needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Quorum {
-    /// Number of healthy servers, 1 to the number of all.
+    /// A number of healthy servers, from 1 to the total number of servers.
     Servers(u16),
-    /// As keepalived counts.
+    /// A total weight of healthy servers, as in keepalived.
     Weight {
-        /// Sum of their weights, from 1 on.
+        /// The required total weight, at least 1.
         weight: u32,
-        /// Weight below the sum at which the quorum is lost, and above it at which it is there again; less than the sum.
+        /// The margin below `weight` at which quorum is lost, and above it at which quorum is regained. Always less
+        /// than `weight`.
         hysteresis: u32,
     },
 }
 
 impl Backends {
-    /// The engine that forwards, never [`Engine::Auto`]: nftables, except for settings that [only IPVS](Self::only_by_ipvs) has.
+    /// Returns the engine in use, which is never [`Engine::Auto`]. That resolves to nftables unless a setting is
+    /// supported [only by IPVS](Self::only_by_ipvs).
     #[must_use]
     pub fn forwarded_by(&self) -> Engine {
         match self.engine {
@@ -446,7 +453,7 @@ impl Backends {
         }
     }
 
-    /// The first setting that only the kernel's IPVS supports, as written in the definition.
+    /// Returns the first setting that only IPVS supports, as it is written in the config.
     #[must_use]
     pub fn only_by_ipvs(&self) -> Option<String> {
         let settings = [
@@ -465,7 +472,7 @@ pub(crate) fn counts_connections(scheduler: Scheduler) -> bool {
     !matches!(scheduler, Scheduler::Rr | Scheduler::Wrr | Scheduler::Sh | Scheduler::Mh)
 }
 
-/// Encapsulation of packets for a real server.
+/// The encapsulation used to tunnel packets to a real server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Tunnel {
     /// IP in IP.
@@ -480,29 +487,29 @@ pub enum Tunnel {
     Gre,
 }
 
-/// Network size for persistence, in leading bits: clients of one network count as one. Clients of the other family count by
-/// address.
+/// The prefix length for persistence. Clients in the same network are treated as one client. Clients in the other
+/// address family are treated individually.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Netmask {
-    /// Of IPv4 clients, 1 to 32.
+    /// An IPv4 prefix length, 1 to 32.
     V4(u8),
-    /// Of IPv6 clients, 1 to 128.
+    /// An IPv6 prefix length, 1 to 128.
     V6(u8),
 }
 
 impl Netmask {
-    /// Whether nftables can treat such networks as one client: it does so for the affinity `network`, too.
+    /// Whether nftables can group clients by this prefix length, as it does for `affinity: network`.
     pub(crate) fn is_for_nft(self) -> bool {
         matches!(self, Netmask::V4(24 | 32) | Netmask::V6(64 | 128))
     }
 }
 
-/// A shared address on the servers' side, for their answers.
+/// A VIP on the real servers' network, through which they route their replies.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Gateway {
-    /// The address that servers use as their gateway; neither a VIP nor a host's own.
+    /// The address that servers use as their gateway. It must not be listed in `vips` or belong to a host.
     pub address: IpAddr,
-    /// Device of the servers' network.
+    /// The interface connected to the servers' network.
     pub interface: String,
 }
 
@@ -511,16 +518,16 @@ pub struct Gateway {
 pub enum ServerAddress {
     /// The server at this address.
     Ip(IpAddr),
-    /// The director that forwards: the LVS "local node".
+    /// The forwarding director itself, known in LVS as the "local node".
     Local,
 }
 
-/// The server for clients when too few real servers are healthy.
+/// The fallback server, used when too few real servers are healthy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Sorry {
     /// Address of the server.
     pub address: ServerAddress,
-    /// As [`Server::port`].
+    /// See [`Server::port`].
     pub port: Option<u16>,
 }
 
@@ -529,16 +536,16 @@ pub struct Sorry {
 pub struct Server {
     /// Address of the server.
     pub address: ServerAddress,
-    /// Port of the server if it differs from the service's. Only `nat` rewrites ports; with another method
-    /// [`Definition::not_yet`] names it.
+    /// The server's port, if it differs from the service's. Only `nat` rewrites ports, and with any other method
+    /// [`Definition::not_yet`] reports it.
     pub port: Option<u16>,
-    /// Share in proportion to the other weights, 0 to 65,535; with 0 the server gets no new connections.
+    /// The server's share relative to the other servers, 0 to 65,535. A server with weight 0 gets no new connections.
     pub weight: u16,
-    /// Number of connections from which on the server gets no new ones; 0: no limit.
+    /// The connection count at which the server stops getting new connections, or 0 for no limit.
     pub u_threshold: u32,
-    /// Number of connections below which the server gets new ones again, at most `u_threshold`; 0: the kernel's choice, three
-    /// quarters of that.
+    /// The connection count below which the server gets new connections again, at most `u_threshold`. If 0, the kernel
+    /// uses three quarters of `u_threshold`.
     pub l_threshold: u32,
-    /// Its own health check; `None`: that of all servers.
+    /// The server's own health check, or `None` to use the one shared by all servers.
     pub check: Option<Check>,
 }

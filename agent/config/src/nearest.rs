@@ -1,9 +1,9 @@
-//! Finds the right name that is nearest to a wrong one.
+//! Finds the closest valid name for "did you mean" suggestions.
 
-/// Longest name that is compared: longer ones are not misspelt, and comparing them takes time.
+/// Maximum length of a name to compare. Longer names are unlikely to be typos and are slow to compare.
 const LONGEST: usize = 40;
 
-/// Names that other programs use for the same thing. Used only if the right name is among the choices.
+/// Synonyms used by other software. One is only suggested if our equivalent is among the candidates.
 const OTHER_NAMES: &[(&str, &str)] = &[
     ("maglev", "mh"),
     ("round_robin", "rr"),
@@ -33,20 +33,20 @@ const OTHER_NAMES: &[(&str, &str)] = &[
     ("false", "off"),
 ];
 
-/// The name among `names` that a user who wrote `wrong` most likely meant.
+/// Returns the entry of `names` that the user most likely meant by `wrong`.
 pub(crate) fn nearest<'a>(wrong: &str, names: impl Iterator<Item = &'a str> + Clone) -> Option<&'a str> {
     same_letters(wrong, names.clone())
         .or_else(|| other_name(wrong, OTHER_NAMES, names.clone()))
         .or_else(|| within(wrong, usize::MAX, names))
 }
 
-/// A name that differs only in case, `-` and `_`: `drain-timeout`, `drainTimeout`.
+/// Finds a name that differs only in case, `-` and `_`, such as `drain-timeout` or `drainTimeout`.
 pub(crate) fn same_letters<'a>(wrong: &str, mut names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let wrong = letters(wrong)?;
     names.find(|name| letters(name).as_ref() == Some(&wrong))
 }
 
-/// The right name by a table of (other name, right name), where it is among `names`.
+/// Looks up `wrong` in a table of (synonym, valid name) pairs and returns the valid name if it is in `names`.
 pub(crate) fn other_name<'a>(
     wrong: &str,
     table: &[(&str, &str)],
@@ -59,8 +59,8 @@ pub(crate) fn other_name<'a>(
         .find_map(|(_, right)| names.clone().find(|name| name == right))
 }
 
-/// The name at the least distance (insertions, deletions, swaps), at most `most` and in proportion
-/// to its length: one slip in three letters, two in six.
+/// Returns the name with the smallest edit distance (insertions, deletions, swaps). The distance may not exceed `most`
+/// or a limit proportional to the length: one typo for three letters, two for six.
 pub(crate) fn within<'a>(wrong: &str, most: usize, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let wrong = letters(wrong)?;
     names
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_what_was_meant_and_nothing_far_fetched() {
+    fn suggests_only_close_matches() {
         let names = ["cluster", "vips", "hosts", "drain_timeout", "client-port", "rr", "mh", "off"];
         for (wrong, right) in [
             ("clutser", Some("cluster")),

@@ -1,6 +1,7 @@
-//! Keys that the contract's own example has although they would have no effect. No agent runs with them.
+//! Detects keys that would have no effect, but are accepted because the specification's example uses them. An agent
+//! refuses to run with them.
 //!
-//! One row of [`TABLE`] for each such key. `check` accepts it with a note.
+//! [`TABLE`] has one row for each such key. `check` accepts these keys and prints a note.
 
 use std::fmt;
 
@@ -8,12 +9,12 @@ use crate::contradictions::{Row, used};
 use crate::keywords::Method;
 use crate::model::{Backends, Definition};
 
-/// A key without effect.
+/// A config key that would have no effect.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NotYet {
     /// The key's path, such as `services[1].backends.gateway`.
     pub key: String,
-    /// One sentence: the reason, and the advice.
+    /// A sentence that gives the reason and how to fix it.
     pub why: String,
 }
 
@@ -36,8 +37,9 @@ const TABLE: &[Row] = &[
     ),
 ];
 
-/// Not a future feature: a definition with one host is the beginning of a cluster, and may name hosts that are added later, as
-/// the contract's own example does. With more hosts such a name is an error.
+/// Finds service hosts that are missing from the top-level `hosts`. This is not an unimplemented feature: a single-host
+/// config is a starting point and may name hosts that will be added later, as the specification's example does. With
+/// more than one host, such a name is an error.
 fn absent_hosts(definition: &Definition) -> Vec<String> {
     let mut keys = Vec::new();
     for (i, service) in definition.services.iter().enumerate() {
@@ -48,8 +50,9 @@ fn absent_hosts(definition: &Definition) -> Vec<String> {
     keys
 }
 
-/// Not a future feature: only `nat` rewrites ports. The contract's own example has such a port beside `method: direct`, so the
-/// definition may hold it, but no agent runs with a port that is ignored.
+/// Finds server ports that would be ignored because only `nat` rewrites ports. This is not an unimplemented feature.
+/// The specification's example combines such a port with `method: direct`, so the parser accepts it, but an agent
+/// refuses to run with it.
 fn server_ports(definition: &Definition) -> Vec<String> {
     let mut keys = Vec::new();
     for (i, service) in definition.services.iter().enumerate() {
@@ -63,7 +66,7 @@ fn server_ports(definition: &Definition) -> Vec<String> {
     keys
 }
 
-/// Paths of a key that only `nat` uses, for services with another method.
+/// Returns the paths of a NAT-only key in services that use another method.
 fn without_nat(definition: &Definition, key: &str, uses: fn(&Backends) -> bool) -> Vec<String> {
     let indexed = definition.services.iter().enumerate();
     indexed
@@ -75,7 +78,7 @@ fn without_nat(definition: &Definition, key: &str, uses: fn(&Backends) -> bool) 
 }
 
 impl Definition {
-    /// Every key that would have no effect. Agents refuse a definition for which this is not empty, and name these keys.
+    /// Returns all keys that would have no effect. If there are any, agents reject the config and list them.
     #[must_use]
     pub fn not_yet(&self) -> Vec<NotYet> {
         used(self, TABLE).into_iter().map(|(key, why)| NotYet { key, why: why.to_owned() }).collect()

@@ -1,20 +1,20 @@
-//! Gaps of a correct definition that may cost clients.
+//! Warnings about configs that are valid but could disrupt clients.
 
 use std::fmt;
 
 use crate::keywords::{Mode, Partition};
 use crate::model::{CheckKind, Definition, PortRange, Service};
 
-/// A gap, and the remedy.
+/// A warning and its suggested fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
-    /// The gap, and its consequence.
+    /// The weakness and its consequence.
     pub what: String,
-    /// Keys to write in the definition.
+    /// The suggested change to the config.
     pub advice: String,
 }
 
-/// Usual ports of databases that have one writer.
+/// Well-known ports of single-writer databases.
 const DATABASES: [(u16, &str); 6] = [
     (5432, "PostgreSQL"),
     (3306, "MySQL"),
@@ -24,8 +24,8 @@ const DATABASES: [(u16, &str); 6] = [
     (27017, "MongoDB"),
 ];
 
-/// Most slices, and real servers, of all services together with which a death in `test-env/bench/size` costs hardly more than
-/// usual.
+/// The largest total numbers of slices and real servers, across all services, at which failover in
+/// `test-env/bench/size` is barely slower than usual.
 const SLICES_TRIED: u32 = 64 * 1024;
 const SERVERS_TRIED: usize = 640;
 
@@ -36,8 +36,8 @@ impl fmt::Display for Note {
 }
 
 impl Definition {
-    /// The gaps: services whose clients need another one too, databases that may get two writers, services and
-    /// routers without a check, and more slices or real servers than were tried.
+    /// Returns warnings about services whose clients also need another service, databases that could end up with two
+    /// writers, services and routers without a health check, and more slices or real servers than have been tested.
     #[must_use]
     pub fn notes(&self) -> Vec<Note> {
         let companions = self.companions().into_iter();
@@ -67,7 +67,8 @@ impl Definition {
         })
     }
 
-    /// Each slice of each service is an element in the kernel, which examines all of them at each move.
+    /// Warns about too many slices. Each slice of each service is an element in the kernel, which examines all of them
+    /// on every move.
     fn size(&self) -> Option<Note> {
         let services = self.services.len() as u32;
         (services * self.slices > SLICES_TRIED).then(|| Note {
@@ -79,7 +80,7 @@ impl Definition {
         })
     }
 
-    /// Each host checks each server of each service, and has rules for it.
+    /// Warns about too many real servers. Every host checks every server of every service and installs rules for it.
     fn many_servers(&self) -> Option<Note> {
         let backends = self.services.iter().filter_map(|service| service.backends.as_ref());
         let servers: usize = backends.map(|backends| backends.servers.len()).sum();
@@ -89,7 +90,7 @@ impl Definition {
         })
     }
 
-    /// Databases of which one host at a time may be written to, by their usual ports.
+    /// Warns about single-writer databases, recognised by their well-known ports, that could end up with two writers.
     fn writers(&self) -> impl Iterator<Item = Note> {
         let writer = |service: &Service| {
             let has = |(port, _): &&(u16, &str)| service.ports.contains(&PortRange::one(*port));
@@ -124,7 +125,7 @@ impl Definition {
         })
     }
 
-    /// A router whose way out is cut goes on taking clients, unless a check tells.
+    /// Warns about a router without a health check, which would keep accepting clients after losing its uplink.
     fn ways_out(&self) -> Option<Note> {
         let is_checked = self.service("default").is_some_and(|service| service.check.is_some());
         (self.router && !is_checked && self.hosts.len() > 1).then(|| Note {
@@ -135,14 +136,15 @@ impl Definition {
         })
     }
 
-    /// One note for all services whose failure no host notices. Where one host alone serves, a check moves nothing.
+    /// Returns a single warning that lists all services without a health check. It is omitted for a single-host
+    /// cluster, where a check could not trigger a failover.
     fn unchecked(&self) -> Option<Note> {
         let has_check = |service: &Service| {
             service.check.is_some()
                 || service.backends.as_ref().is_some_and(|backends| backends.check.is_some())
         };
         let served = self.services.iter().filter(|service| service.mode != Mode::Off);
-        // A check of `default` alone is a choice, but its absence is none: other services may have all ports that matter.
+        // Do not warn about an unchecked `default`, because the other services may cover all the ports that matter.
         let unchecked = served.filter(|service| !service.ports.is_empty() && !has_check(service));
         let names: Vec<&str> = unchecked.map(|service| service.name.as_str()).collect();
         let (of, advice) = match names.is_empty() {
