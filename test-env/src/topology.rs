@@ -1,18 +1,18 @@
-//! The network of a lab: the address of each machine, and the commands that build it.
+//! Lab network topology: the address of each machine, and the commands that build the network.
 //!
 //! ```text
-//!   h1 … hN   neighbour      LAN 192.0.2.0/24, 2001:db8:0:1::/64: the switch, a Linux bridge
+//!   h1 … hN   neighbour      LAN 192.0.2.0/24, 2001:db8:0:1::/64, switched by a Linux bridge
 //!    │    │       │
 //!   ─┴────┴───┬───┴─
 //!           router
 //!             │              203.0.113.0/24, 2001:db8:0:2::/64
-//!         (far router)       only with a narrow link: 198.51.100.0/24, 2001:db8:0:3::/64 behind it
+//!         (far router)       only with a low-MTU link, which is 198.51.100.0/24, 2001:db8:0:3::/64
 //!             │
-//!          clients           own 198.18.0.0/22 and 2001:db8:100::/64 whole
+//!          clients           own all of 198.18.0.0/22 and 2001:db8:100::/64
 //! ```
 //!
-//! If the plan asks for it, a second bridge joins the hosts' second cards, 10.77.0.0/24 and 2001:db8:77::/64: for gossip alone,
-//! or with real servers behind the hosts.
+//! If the plan requests it, a second bridge connects the hosts' second NICs (10.77.0.0/24 and 2001:db8:77::/64). That
+//! network either carries only gossip, or also connects real servers behind the hosts.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -21,19 +21,19 @@ use anyhow::{Context, Result};
 
 use crate::netns::Netns;
 
-/// Fixed addresses of every lab. Labs do not see each other, so all use the same.
+/// Fixed addresses. Labs are isolated from each other, so they all use the same ones.
 pub mod addr {
     use std::net::{Ipv4Addr, Ipv6Addr};
 
-    /// The shared IPv4 address.
+    /// The IPv4 VIP.
     pub const VIP4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 53);
-    /// The shared IPv6 address.
+    /// The IPv6 VIP.
     pub const VIP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 1, 0, 0, 0, 0x53);
-    /// The cluster MAC address by `mac: auto` for [`VIP4`] in link mode unicast.
+    /// The cluster MAC address that `mac: auto` derives from [`VIP4`] in unicast link mode.
     pub const CLUSTER_MAC: &str = "02:bf:c0:00:02:35";
-    /// The link modes in which the cluster MAC address is a group's.
+    /// The link modes in which the cluster MAC is a multicast address.
     pub const GROUP_MODES: [&str; 2] = ["multicast", "igmp"];
-    /// The cluster MAC address in any link mode.
+    /// Returns the cluster MAC address for the given link mode.
     #[must_use]
     pub fn cluster_mac(link: &str) -> &'static str {
         match link {
@@ -42,77 +42,77 @@ pub mod addr {
             _ => CLUSTER_MAC,
         }
     }
-    /// The router on the LAN.
+    /// The router's IPv4 address on the LAN.
     pub const ROUTER4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
-    /// The router on the LAN.
+    /// The router's IPv6 address on the LAN.
     pub const ROUTER6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 1, 0, 0, 0, 1);
-    /// The machine on the LAN outside the cluster.
+    /// IPv4 address of the neighbour, a machine on the LAN that is not a cluster member.
     pub const NEIGHBOUR4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 200);
-    /// The machine on the LAN outside the cluster.
+    /// IPv6 address of the neighbour, a machine on the LAN that is not a cluster member.
     pub const NEIGHBOUR6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 1, 0, 0, 0, 0x200);
-    /// MAC address of that machine.
+    /// MAC address of the neighbour machine.
     pub const NEIGHBOUR_MAC: &str = "02:00:00:00:00:c8";
     /// The router's MAC address on the LAN.
     pub const ROUTER_MAC: &str = "02:00:00:00:00:01";
 }
 
-/// Number of hosts that can have an address on the LAN: between the router's and the neighbour's, without the shared one.
+/// Maximum number of hosts on the LAN. Host addresses lie between the router's and the neighbour's, skipping the VIP.
 pub(crate) const HOSTS_MAX: u8 = 188;
 
-/// The address of host `number` (1 to [`HOSTS_MAX`]) on the LAN: 192.0.2.11 is host 1. The shared address is left out.
+/// Returns the IPv4 LAN address of host `number` (1 to [`HOSTS_MAX`]). Host 1 is 192.0.2.11, and the VIP is skipped.
 pub(crate) fn host_v4(number: u8) -> Ipv4Addr {
     let [a, b, c, shared] = addr::VIP4.octets();
     let plain = 10 + number;
     Ipv4Addr::new(a, b, c, plain + u8::from(plain >= shared))
 }
 
-/// The address of host `number` (1, 2, …) on the LAN: 2001:db8:0:1::11 is host 1. The shared address is left out.
+/// Returns the IPv6 LAN address of host `number` (1-based). Host 1 is 2001:db8:0:1::11, and the VIP is skipped.
 pub(crate) fn host_v6(number: u8) -> Ipv6Addr {
     let [a, b, c, d, .., shared] = addr::VIP6.segments();
     let plain = 0x10 + u16::from(number);
     Ipv6Addr::new(a, b, c, d, 0, 0, 0, plain + u16::from(plain >= shared))
 }
 
-/// The address of host `number` (1, 2, …) on the network for gossip alone.
+/// Returns the address of host `number` (1-based) on the dedicated gossip network.
 pub(crate) fn gossip_v4(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 77, 0, 10 + number)
 }
 
-/// The MAC address of a host's own card.
+/// Returns the MAC address of a host's NIC.
 pub(crate) fn host_mac(number: u8) -> String {
     format!("02:00:00:00:01:{number:02x}")
 }
 
-/// The first `count` IPv4 client addresses, of 1,022.
+/// Returns the first `count` IPv4 client addresses, up to 1,022.
 #[must_use]
 pub fn client_v4(count: u16) -> Vec<IpAddr> {
     let first = u32::from(Ipv4Addr::new(198, 18, 0, 1));
     (0..u32::from(count.min(1022))).map(|n| IpAddr::V4(Ipv4Addr::from(first + n))).collect()
 }
 
-/// The first `count` IPv6 client addresses.
+/// Returns the first `count` IPv6 client addresses.
 #[must_use]
 pub fn client_v6(count: u16) -> Vec<IpAddr> {
     (1..=count).map(|n| IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0x100, 0, 0, 0, 0, n))).collect()
 }
 
-/// Number of further addresses of the neighbour machine in each family.
+/// Number of additional addresses that the neighbour machine has in each address family.
 const NEIGHBOURS: u8 = 50;
 
-/// IPv4 addresses on the LAN that belong to the neighbour machine: 192.0.2.201 and up, at most 50.
+/// Returns up to 50 IPv4 LAN addresses of the neighbour machine, starting at 192.0.2.201.
 #[must_use]
 pub fn neighbour_v4(count: u8) -> Vec<Ipv4Addr> {
     (1..=count.min(NEIGHBOURS)).map(|n| Ipv4Addr::new(192, 0, 2, 200 + n)).collect()
 }
 
-/// IPv6 addresses on the LAN that belong to the neighbour machine, at most 50.
+/// Returns up to 50 IPv6 LAN addresses of the neighbour machine.
 #[must_use]
 pub fn neighbour_v6(count: u8) -> Vec<Ipv6Addr> {
     (1..=count.min(NEIGHBOURS)).map(|n| Ipv6Addr::new(0x2001, 0xdb8, 0, 1, 0, 0, 1, u16::from(n))).collect()
 }
 
-/// Sysctls of the machines that are not cluster hosts: ready at once, silent otherwise, and no limit on
-/// the ICMP errors that tests wait for.
+/// Sysctls for machines that are not cluster hosts. They make addresses usable immediately, avoid background traffic,
+/// and disable rate limiting of the ICMP errors that tests wait for.
 const BYSTANDER: &[(&str, &str)] = &[
     ("net.ipv6.conf.all.accept_dad", "0"),
     ("net.ipv6.conf.default.accept_dad", "0"),
@@ -127,8 +127,8 @@ const BYSTANDER: &[(&str, &str)] = &[
 
 const FORWARDING: &[(&str, &str)] = &[("net.ipv4.ip_forward", "1"), ("net.ipv6.conf.all.forwarding", "1")];
 
-/// Sysctls of a host as Debian 12 has them: loose reverse-path filter, no forwarding. But without the second of duplicate address
-/// detection after boot, in which the host could not ask for its router.
+/// Sysctls for a cluster host, matching Debian 12: loose reverse-path filtering and no forwarding. Duplicate address
+/// detection is disabled, because it would prevent the host from resolving its router for the first second after boot.
 const HOST: &[(&str, &str)] = &[
     ("net.ipv4.conf.all.rp_filter", "2"),
     ("net.ipv4.conf.default.rp_filter", "2"),
@@ -137,7 +137,7 @@ const HOST: &[(&str, &str)] = &[
     ("net.ipv6.conf.default.accept_dad", "0"),
 ];
 
-/// Sysctls for devices that are added later, as on any machine.
+/// Sysctls that restore the usual defaults for interfaces that are added later.
 const HOST_AFTERWARDS: &[(&str, &str)] = &[("net.ipv6.conf.default.accept_dad", "1")];
 
 /// The machines that are not cluster hosts.
@@ -150,10 +150,10 @@ pub(crate) struct Bystanders {
     pub neighbour: Netns,
 }
 
-/// Makes the switch, the routers, the clients and the neighbour.
+/// Creates the switch, the routers, the clients and the neighbour.
 pub(crate) fn build(prefix: &str, narrow_mtu: Option<u16>) -> Result<Bystanders> {
     let switch = Netns::create(&format!("{prefix}switch"))?;
-    // The bridge itself does not use IP, so that only the machines' frames are on the wire.
+    // Disable IP on the bridge itself, so that the segment carries only the machines' frames.
     switch.sysctl(&[("net.ipv6.conf.default.disable_ipv6", "1")])?;
     switch.ip("link add br0 type bridge\nlink set br0 up\nlink add br1 type bridge\nlink set br1 up")?;
     bridge_alone(&switch)?;
@@ -175,7 +175,7 @@ pub(crate) fn build(prefix: &str, narrow_mtu: Option<u16>) -> Result<Bystanders>
 
     let clients = bystander(prefix, "client")?;
     clients.sysctl(&[("net.ipv6.ip_nonlocal_bind", "1")])?;
-    // Every address of these ranges belongs to the client machine, without being configured one by one.
+    // Local routes give the client machine every address in these ranges without configuring each one.
     clients.ip("route add local 198.18.0.0/22 dev lo\nroute add local 2001:db8:100::/64 dev lo")?;
 
     let far_router = match narrow_mtu {
@@ -197,8 +197,8 @@ pub(crate) fn build(prefix: &str, narrow_mtu: Option<u16>) -> Result<Bystanders>
     Ok(Bystanders { switch, router, far_router, clients, neighbour })
 }
 
-/// Keeps the bridge's frames from IP's firewall hooks, to which the module br_netfilter sends them if it is loaded: a switch has
-/// none, and they are a quarter of the cost of a flooded packet.
+/// Stops br_netfilter, if it is loaded, from passing bridged frames to the IP firewall hooks. A real switch has no such
+/// hooks, and they account for a quarter of the cost of a flooded packet.
 fn bridge_alone(switch: &Netns) -> Result<()> {
     switch.within(|| {
         for family in ["arp", "ip", "ip6"] {
@@ -217,7 +217,7 @@ fn bystander(prefix: &str, role: &str) -> Result<Netns> {
     Ok(netns)
 }
 
-/// Makes host `number` and plugs it in; used at the start and at every return from a power cut.
+/// Creates host `number` and connects it to the switch. Called at startup and whenever the host is powered on again.
 pub(crate) fn build_host(switch: &Netns, name: &str, number: u8, gossip_network: bool) -> Result<Netns> {
     let netns = Netns::create(name)?;
     netns.sysctl(HOST)?;
@@ -236,7 +236,7 @@ pub(crate) fn build_host(switch: &Netns, name: &str, number: u8, gossip_network:
     Ok(netns)
 }
 
-/// Plugs in the card of host `number`, with the host's addresses and routes.
+/// Connects the NIC of host `number` and configures the host's addresses and routes.
 pub(crate) fn plug_host(switch: &Netns, netns: &Netns, number: u8, index: Option<u32>) -> Result<()> {
     plug(switch, &port(number), netns, &host_mac(number), index)?;
     let (v4, v6) = (host_v4(number), host_v6(number));
@@ -245,7 +245,7 @@ pub(crate) fn plug_host(switch: &Netns, netns: &Netns, number: u8, index: Option
     make_room(netns, "eth0")
 }
 
-/// Makes a host's routes, which are lost when its card goes down.
+/// Adds a host's default routes, which are lost whenever its interface goes down.
 pub(crate) fn route_host(netns: &Netns, device: &str) -> Result<()> {
     let (v4, v6) = (addr::ROUTER4, addr::ROUTER6);
     netns
@@ -255,18 +255,18 @@ pub(crate) fn route_host(netns: &Netns, device: &str) -> Result<()> {
         .map(drop)
 }
 
-/// The switch's port for host `number`.
+/// Returns the name of the switch port for host `number`.
 pub(crate) fn port(number: u8) -> String {
     format!("h{number}")
 }
 
-/// The port of host `number` on the switch of the network for gossip alone.
+/// Returns the name of the switch port for host `number` on the dedicated gossip network.
 pub(crate) fn gossip_port(number: u8) -> String {
     format!("g{number}")
 }
 
 fn plug(switch: &Netns, port: &str, machine: &Netns, mac: &str, index: Option<u32>) -> Result<()> {
-    // The kernel accepts an index for one end only together with one for the other, which must be unused.
+    // The kernel accepts an index for one end of a veth pair only if the other end is also given an unused index.
     let ends = index.map(|index| (format!("index {}", 10_000 + index), format!("index {index}")));
     let (near, far) = ends.unwrap_or_default();
     switch.ip(&format!(
@@ -277,23 +277,26 @@ fn plug(switch: &Netns, port: &str, machine: &Netns, mac: &str, index: Option<u3
     machine.ip("link set eth0 up").map(drop)
 }
 
-/// Plugs another machine into the LAN, by its eth0.
+/// Connects an additional machine to the LAN through its eth0.
 pub(crate) fn plug_machine(switch: &Netns, machine: &Netns, port: &str, mac: &str) -> Result<()> {
     machine.sysctl(BYSTANDER)?;
     plug(switch, port, machine, mac, None)
 }
 
-/// Makes room for hundreds of packets while the next hop is being resolved; the default limit holds some two hundred small ones.
-/// Not for the router's card on the LAN: it floods the packets that it has held back at once, and all copies must fit into the
-/// 1,000 packets of one processor's backlog (net.core.netdev_max_backlog), which belongs to the machine and not to the lab.
+/// Enlarges the queue for packets that are waiting for next-hop resolution, so that it holds many hundreds. The default
+/// holds about two hundred small packets.
+///
+/// Do not use this on the router's LAN interface. The router floods all queued packets at once, and all copies must fit
+/// into one CPU's backlog of 1,000 packets (net.core.netdev_max_backlog), which is a machine-wide setting that the lab
+/// does not control.
 fn make_room(netns: &Netns, device: &str) -> Result<()> {
     ["ipv4", "ipv6"].iter().try_for_each(|family| {
         netns.sysctl(&[(&format!("net.{family}.neigh.{device}.unres_qlen_bytes"), "4194304")])
     })
 }
 
-/// Links `near`'s eth1 to `far`'s eth0 by the addresses .1 and .2, with the routes: the near end sends the client ranges that
-/// way, the far end all other packets.
+/// Connects eth1 of `near` (address .1) to eth0 of `far` (address .2) and adds routes. The near end routes the client
+/// ranges over the link, and the far end uses it as its default route.
 fn join(near: &Netns, far: &Netns, mtu: Option<u16>, v4: &str, v6: &str) -> Result<()> {
     let mtu = mtu.map(|mtu| format!(" mtu {mtu}")).unwrap_or_default();
     near.ip(&format!(
@@ -304,14 +307,14 @@ fn join(near: &Netns, far: &Netns, mtu: Option<u16>, v4: &str, v6: &str) -> Resu
     ))?;
     make_room(near, "eth1")?;
     make_room(far, "eth0")?;
-    // A narrow link stands for one further away than the client's own: the client does not know its MTU, so it announces the
-    // segment sizes of Ethernet.
+    // A low-MTU link simulates a bottleneck further along the path. A real client would not know that MTU, so this one
+    // advertises the normal Ethernet MSS.
     let [size4, size6] = if mtu.is_empty() { ["", ""] } else { [" advmss 1460", " advmss 1440"] };
     far.ip(&format!(
         "link set eth0 up{mtu}\naddr add {v4}.2/24 dev eth0\naddr add {v6}::2/64 dev eth0 nodad\n\
          route add default via {v4}.1{size4}\nroute add default via {v6}::1{size6}"
     ))?;
-    // After the far end is up: until then the kernel refuses a route through this one.
+    // The kernel rejects a route over this link until the far end is up.
     near.ip(&format!("route add 2001:db8:100::/64 via {v6}::2")).map(drop)
 }
 
@@ -322,7 +325,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_machines_of_a_lab_have_one_address() {
+    fn lab_addresses_are_unique() {
         let hosts = 1..=HOSTS_MAX;
         let v4: Vec<Ipv4Addr> = hosts
             .clone()

@@ -1,4 +1,4 @@
-//! Waiting for a condition instead of for a time.
+//! Polling for a condition, as an alternative to fixed sleeps.
 
 use std::fmt;
 use std::thread;
@@ -8,12 +8,13 @@ use anyhow::{Result, bail};
 
 use crate::failure::SafetyViolation;
 
-/// Pause between two checks. Short beside every timing under test, long beside one check.
+/// Delay between checks. It is short compared with the timings under test, but long compared with a single check.
 const STEP: Duration = Duration::from_millis(25);
-/// In a long wait the pause grows to a twentieth of the time waited, up to this: most checks start programs.
+/// Maximum delay between checks. In a long wait the delay grows to a twentieth of the elapsed time, because most checks
+/// spawn processes.
 const STEP_MAX: Duration = Duration::from_millis(100);
 
-/// An error after which a condition can never come true; [`poll_until`] gives up at once.
+/// An error indicating that a condition can never become true. [`poll_until`] returns it immediately.
 #[derive(Debug)]
 pub struct Hopeless(pub String);
 
@@ -25,11 +26,12 @@ impl fmt::Display for Hopeless {
 
 impl std::error::Error for Hopeless {}
 
-/// Polls until the condition holds, and returns how long that took. A check that fails counts as "not yet", unless its error is
+/// Polls until the condition holds, and returns how long that took. A check that fails is retried, unless its error is
 /// [`Hopeless`] or a [`SafetyViolation`].
 ///
 /// # Errors
-/// One of those two errors, or a timeout after `limit`, which includes the error of the last check.
+/// Returns either of those two errors immediately. After `limit`, returns a timeout error that includes the error from
+/// the last check.
 pub fn poll_until(limit: Duration, mut condition: impl FnMut() -> Result<bool>) -> Result<Duration> {
     let start = Instant::now();
     loop {
@@ -60,13 +62,13 @@ mod tests {
     }
 
     #[test]
-    fn gives_up_and_says_how_the_last_look_failed() {
+    fn timeout_includes_last_error() {
         let error = poll_until(Duration::ZERO, || Err(anyhow::anyhow!("no such thing"))).unwrap_err();
         assert!(error.to_string().contains("no such thing"), "{error}");
     }
 
     #[test]
-    fn does_not_wait_for_what_can_never_come() {
+    fn fatal_error_stops_polling() {
         let mut looks = 0;
         let look = || {
             looks += 1;

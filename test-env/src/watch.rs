@@ -1,5 +1,4 @@
-//! Observations of living agents for the benches: warnings in their logs, their processor time, and times in which the machine
-//! itself stood still.
+//! Monitors running agents during benchmarks: warnings in their logs, their CPU time, and stalls of the machine itself.
 
 use std::fs;
 use std::sync::Arc;
@@ -15,20 +14,21 @@ use nix::unistd::Pid;
 use crate::host::Host;
 use crate::numbered::{BEFORE_AGENTS, be_urgent};
 
-/// Numbers of problems in the agents' logs, found by the words of their messages.
+/// Counts of problems in the agents' logs, found by matching the message text.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Signs {
-    /// Hosts that were taken for dead.
+    /// Number of times a host was declared down.
     pub deaths: usize,
-    /// Leases that were not confirmed for as long as they last.
+    /// Number of leases that expired because they were not confirmed in time.
     pub lapses: usize,
-    /// Times that a process did not run for as long as its lease lasts.
+    /// Number of times an agent was stalled for the duration of its lease.
     pub stalls: usize,
-    /// Times that a host gave its slices up because it took itself for unreached or unanswered.
+    /// Number of times a host released its slices because it detected no VIP traffic or no replies from its peers.
     pub yields: usize,
 }
 
-// Log messages by which each problem is recognised: first in the current wording, then in that of release 0.2.0.
+// Log messages that identify each problem. The first entry is the current wording, and the second is from release
+// 0.2.0.
 const DEATH: [&str; 2] = [" is down: no heartbeat for ", " is gone: silent for "];
 const LAPSE: [&str; 2] = ["the lease expired because", "so the kernel stopped accepting"];
 const STALL: [&str; 2] = ["the agent was stalled for ", "this process did not run for "];
@@ -47,25 +47,26 @@ impl Signs {
     }
 }
 
-/// Present length of the host's log in bytes.
+/// Returns the current length of the host's log in bytes.
 ///
 /// # Errors
-/// When there is no log.
+/// Returns an error if the log does not exist.
 pub fn log_length(host: &Host) -> Result<usize> {
     Ok(usize::try_from(fs::metadata(host.agent_log_path())?.len())?)
 }
 
-/// The lines that were added to the host's log since it had this length.
+/// Returns the lines appended to the host's log after byte offset `length`.
 ///
 /// # Errors
-/// When there is no log.
+/// Returns an error if the log does not exist.
 pub fn logged_since(host: &Host, length: usize) -> Result<Vec<String>> {
     let text = fs::read(host.agent_log_path())?;
     let new = String::from_utf8_lossy(text.get(length..).unwrap_or_default()).into_owned();
     Ok(new.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect())
 }
 
-/// Measures on each processor by how much a sleep of a millisecond is late, with a priority above all ordinary programs.
+/// Detects stalls by measuring how late a 1 ms sleep wakes up on each CPU. The threads run at a higher priority than
+/// all ordinary processes.
 #[derive(Debug)]
 pub struct Stills {
     stop: Arc<AtomicBool>,
@@ -73,10 +74,10 @@ pub struct Stills {
 }
 
 impl Stills {
-    /// Starts to measure.
+    /// Starts measuring.
     ///
     /// # Errors
-    /// When the processors are unknown.
+    /// Returns an error if the available CPUs cannot be determined.
     pub fn watch() -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let ours = sched_getaffinity(Pid::from_raw(0))?;
@@ -85,7 +86,7 @@ impl Stills {
             let stop = Arc::clone(&stop);
             spawn(move || {
                 let mut only = CpuSet::new();
-                // If this is refused, the thread may measure another processor.
+                // If pinning fails, the thread may measure a different CPU.
                 let _ = only.set(processor).and_then(|()| sched_setaffinity(Pid::from_raw(0), &only));
                 be_urgent(BEFORE_AGENTS);
                 let mut longest = Duration::ZERO;
@@ -100,10 +101,10 @@ impl Stills {
         Ok(Self { threads: threads.collect(), stop })
     }
 
-    /// The longest time for which a processor stood still.
+    /// Stops measuring and returns the longest stall seen on any CPU.
     ///
     /// # Errors
-    /// When a thread has panicked.
+    /// Returns an error if a measuring thread panicked.
     pub fn longest(self) -> Result<Duration> {
         self.stop.store(true, Ordering::Relaxed);
         let mut longest = Duration::ZERO;
@@ -115,13 +116,13 @@ impl Stills {
     }
 }
 
-/// Gives the calling thread, and programs that it starts from then on, this niceness: -20 to 19. A program that watches a busy
-/// machine must get its share of it.
+/// Sets the nice value (-20 to 19) of the calling thread and of any processes that it spawns afterwards. A process that
+/// monitors a busy machine needs this to get enough CPU time.
 ///
 /// # Errors
-/// When the caller is not root.
+/// Returns an error if the caller is not root.
 pub fn be_nice(niceness: i32) -> Result<()> {
-    // SAFETY: a plain system call on numbers; 0 names the calling thread.
+    // SAFETY: The system call takes only integer arguments. An ID of 0 refers to the calling thread.
     let status = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, niceness) };
     if status != 0 {
         return Err(std::io::Error::last_os_error()).context("could not change the niceness");
@@ -129,24 +130,25 @@ pub fn be_nice(niceness: i32) -> Result<()> {
     Ok(())
 }
 
-/// Processor time of a process so far.
+/// Cumulative CPU time of a process.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
-    /// Time for which it ran.
+    /// Time spent running.
     pub ran: Duration,
-    /// Time for which it was ready and waited for a processor.
+    /// Time spent runnable but waiting for a CPU.
     pub waited: Duration,
 }
 
 impl Usage {
-    /// Processor time of all threads of a process, by the scheduler's own count (proc(5), schedstat: nanoseconds).
+    /// Reads the CPU time of all threads of a process from the scheduler's statistics (schedstat in proc(5), in
+    /// nanoseconds).
     ///
     /// # Errors
-    /// When there is no such process.
+    /// Returns an error if the process does not exist.
     pub fn of(pid: Pid) -> Result<Self> {
         let mut usage = Usage::default();
         for task in fs::read_dir(format!("/proc/{pid}/task"))? {
-            // A thread may have ended meanwhile.
+            // The thread may have exited in the meantime.
             let Ok(text) = fs::read_to_string(task?.path().join("schedstat")) else { continue };
             let mut fields = text.split_whitespace().map(str::parse::<u64>);
             let mut next =
@@ -157,16 +159,16 @@ impl Usage {
         Ok(usage)
     }
 
-    /// Processor time of the host's agent.
+    /// Reads the CPU time of the host's agent.
     ///
     /// # Errors
-    /// When the host has no agent.
+    /// Returns an error if the host has no agent.
     pub fn of_agent(host: &Host) -> Result<Self> {
         Self::of(host.agent_pid().context("no agent")?)
     }
 }
 
-/// Shares of a span in which each process ran, and in which it waited, in per cent of a processor.
+/// Returns the time that each process spent running and waiting during `span`, as percentages of one CPU.
 #[must_use]
 pub fn percents(before: &[Usage], after: &[Usage], span: Duration) -> (Vec<f64>, Vec<f64>) {
     let percent = |part: Duration| part.as_secs_f64() / span.as_secs_f64() * 100.0;
@@ -177,7 +179,7 @@ pub fn percents(before: &[Usage], after: &[Usage], span: Duration) -> (Vec<f64>,
     .unzip()
 }
 
-/// Arithmetic mean.
+/// Returns the arithmetic mean.
 #[must_use]
 pub fn mean(all: &[f64]) -> f64 {
     all.iter().sum::<f64>() / all.len() as f64
@@ -187,7 +189,7 @@ pub fn mean(all: &[f64]) -> f64 {
 mod tests {
     use super::*;
 
-    /// Otherwise the benchmarks would silently count nothing after a message is reworded.
+    /// Without this test, the benchmarks would silently count nothing after a log message is reworded.
     #[test]
     fn agent_still_logs_the_messages_that_are_counted() {
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../agent/src/observe/conditions/event.rs");

@@ -1,6 +1,6 @@
-//! Debian's nginx on a host, and visitors that keep their connections to it.
+//! Runs Debian's nginx on a host, and provides HTTP clients that keep persistent connections to it.
 //!
-//! nginx serves plain HTTP and HTTPS on every address of the host. Each answer has the host's name.
+//! nginx serves HTTP and HTTPS on every address of the host. Each response contains the host's name.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -18,7 +18,7 @@ use crate::server::connect_from;
 use crate::topology::{addr, client_v4, client_v6};
 use crate::wait::poll_until;
 
-/// Time limit for a start, an end or an answer. Generous: other work may hold both cores.
+/// Timeout for startup, shutdown or a response. It is generous because other work may occupy both cores.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Certificate and key of a server, both in PEM.
@@ -30,7 +30,7 @@ pub struct Identity {
     pub key: String,
 }
 
-/// A running nginx. Dropping it ends it and breaks its connections.
+/// A running nginx. Dropping it terminates nginx and breaks its connections.
 #[derive(Debug)]
 pub struct Web {
     process: Process,
@@ -41,14 +41,14 @@ impl Web {
     /// Starts nginx and waits until it listens on ports 80 and 443.
     ///
     /// # Errors
-    /// When it does not.
+    /// Returns an error if nginx does not start listening.
     pub fn start(host: &Host, identity: &Identity) -> Result<Self> {
         let dir = host.dir().join("nginx");
         fs::create_dir_all(dir.join("www"))?;
         fs::write(dir.join("www/index.html"), format!("{}\n", host.name()))?;
         write(&dir, identity, "")?;
         let mut command = host.netns().command("nginx");
-        // Errors go to the program's log until it has read its configuration.
+        // Send errors to the process log until nginx has read its configuration.
         command.args(["-e", "stderr", "-p"]).arg(&dir).arg("-c").arg(dir.join("nginx.conf"));
         let mut process = Process::start(command, "nginx", &dir.join("log"), false)?;
         let listening = poll_until(PATIENCE, || {
@@ -65,17 +65,17 @@ impl Web {
         Ok(Self { process, dir })
     }
 
-    /// Reloads nginx, as an operator does after a change: with this identity, and with these lines in its configuration (context
-    /// `http`). Idle connections are closed.
+    /// Reloads nginx with the given identity and with the lines in `more` added to its `http` block, as an operator
+    /// would after a change. Idle connections are closed.
     ///
     /// # Errors
-    /// When nginx has ended. An error in the configuration is only in its log; see [`Self::log_tail`].
+    /// Returns an error if nginx has exited. Configuration errors appear only in its log; see [`Self::log_tail`].
     pub fn reload(&self, identity: &Identity, more: &str) -> Result<()> {
         write(&self.dir, identity, more)?;
         self.process.signal(Signal::SIGHUP)
     }
 
-    /// The last lines of nginx's log.
+    /// Returns the last lines of nginx's log.
     #[must_use]
     pub fn log_tail(&self, lines: usize) -> String {
         self.process.log_tail(lines)
@@ -96,7 +96,8 @@ fn write(dir: &Path, identity: &Identity, more: &str) -> Result<()> {
     fs::write(dir.join("nginx.conf"), text(more)).context("could not write nginx.conf")
 }
 
-/// Relative paths start from the directory of this file, or from the one given by `-p`: they are the same.
+/// Renders nginx.conf. Relative paths resolve against either the file's directory or the `-p` prefix, which are the
+/// same.
 fn text(more: &str) -> String {
     let bodies: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .iter()
@@ -111,7 +112,7 @@ fn text(more: &str) -> String {
     )
 }
 
-/// Visitors of the shared addresses by plain HTTP, each with one connection on which it asks again and again.
+/// Plain HTTP clients of the VIPs, each of which sends repeated requests over one persistent connection.
 #[derive(Debug)]
 pub struct Visitors {
     visitors: Vec<Visitor>,
@@ -121,23 +122,23 @@ pub struct Visitors {
 struct Visitor {
     client: IpAddr,
     connection: BufReader<TcpStream>,
-    /// The host on which the connection lives.
+    /// The host that serves this connection.
     host: String,
 }
 
 impl Visitors {
-    /// Opens a connection from this many clients of each family, and asks once on each.
+    /// Connects `of_each` clients per address family and sends one request on each connection.
     ///
     /// # Errors
-    /// When one cannot connect or gets no answer.
+    /// Returns an error if a client cannot connect or gets no response.
     pub fn come(clients: &Netns, of_each: u16) -> Result<Self> {
         Self::come_from(clients, [client_v4(of_each), client_v6(of_each)].concat(), 80)
     }
 
-    /// Opens a connection from each of these addresses to a port, and asks once on each.
+    /// Connects to `port` from each of the given addresses and sends one request on each connection.
     ///
     /// # Errors
-    /// When one cannot connect or gets no answer.
+    /// Returns an error if a client cannot connect or gets no response.
     pub fn come_from(clients: &Netns, addresses: Vec<IpAddr>, port: u16) -> Result<Self> {
         let come = |client: IpAddr| -> Result<Visitor> {
             let vip: IpAddr = if client.is_ipv4() { addr::VIP4.into() } else { addr::VIP6.into() };
@@ -150,24 +151,24 @@ impl Visitors {
         Ok(Self { visitors })
     }
 
-    /// Number of connections to a host.
+    /// Returns the number of connections to the given host.
     #[must_use]
     pub fn on(&self, host: &str) -> usize {
         self.visitors.iter().filter(|visitor| visitor.host == host).count()
     }
 
-    /// Every visitor asks once more on its connection.
+    /// Sends another request on every connection.
     ///
     /// # Errors
-    /// With the first connection that broke, or was answered by another host.
+    /// Returns an error for the first connection that is broken or gets its response from a different host.
     pub fn ask(&mut self) -> Result<()> {
         self.ask_all_but("")
     }
 
-    /// As [`Self::ask`], without the visitors whose connections are to that host.
+    /// Like [`Self::ask`], but skips the connections to the given host.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// Same as [`Self::ask`].
     pub fn ask_all_but(&mut self, without: &str) -> Result<()> {
         for visitor in self.visitors.iter_mut().filter(|visitor| visitor.host != without) {
             let (client, host) = (visitor.client, visitor.host.clone());
@@ -179,7 +180,7 @@ impl Visitors {
 }
 
 impl Visitor {
-    /// Asks for the page, and returns the name of the host that answers.
+    /// Requests the page and returns the name of the host that responds.
     fn ask(&mut self) -> Result<String> {
         self.connection.get_mut().write_all(b"GET / HTTP/1.1\r\nHost: www.example.org\r\n\r\n")?;
         let (mut status, mut length) = (String::new(), None);

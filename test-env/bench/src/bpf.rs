@@ -1,9 +1,9 @@
-//! The injector: hand-assembled XDP programs, run by the kernel over frames of ours.
+//! Packet injector: hand-assembled XDP programs that the kernel runs on generated frames.
 //!
-//! `BPF_PROG_RUN` with `BPF_F_TEST_XDP_LIVE_FRAMES` builds real frames, runs an XDP program on each and
-//! does what the program says: `XDP_PASS` hands the frame to the stack as if the device had received it.
-//! No driver is involved, so the time is that of the stack and the rules alone.
-//! There is no BPF library here: a few commands of one system call are all that is needed.
+//! `BPF_PROG_RUN` with `BPF_F_TEST_XDP_LIVE_FRAMES` builds real frames, runs an XDP program on each one and applies its
+//! verdict. `XDP_PASS` passes the frame to the network stack as if the interface had received it. No driver is
+//! involved, so the measured time covers only the stack and the rules. No BPF library is used, because only a few
+//! commands of a single system call are needed.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -27,7 +27,7 @@ const BPF_PSEUDO_MAP_FD: u8 = 1;
 const HELPER_MAP_LOOKUP_ELEM: i32 = 1;
 const HELPER_GET_PRANDOM_U32: i32 = 7;
 
-/// Error of kernels that refuse to feed frames to a device in this way, even to root: some hardened ones do.
+/// Error returned when the kernel refuses to inject live frames even for root, as some hardened kernels do.
 #[derive(Debug)]
 pub struct Refused;
 
@@ -41,28 +41,29 @@ impl std::fmt::Display for Refused {
 
 impl std::error::Error for Refused {}
 
-/// Verdict of the program on each frame.
+/// The XDP program's verdict for each frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Dropped by the program itself, before the stack sees it.
     Drop = 1,
-    /// Handed to the stack.
+    /// Passed to the network stack.
     Pass = 2,
 }
 
-/// Bytes that replace a part of a frame.
+/// A range of bytes in a frame that is overwritten for each client.
 #[derive(Clone, Copy, Debug)]
 pub struct Field {
     /// Offset from the first byte of the Ethernet header.
     pub offset: usize,
-    /// 2 or 4 bytes.
+    /// Length in bytes, either 2 or 4.
     pub len: usize,
 }
 
-/// Length of a client's row in the map, in bytes: the values of all [`Field`]s, one behind the other, each in 4 bytes.
+/// Size in bytes of a client's row in the map. A row holds the values of all [`Field`]s in order, each padded to 4
+/// bytes.
 const CLIENT_BYTES: usize = 20;
 
-/// One instruction: `struct bpf_insn`.
+/// A BPF instruction (`struct bpf_insn`).
 #[repr(C)]
 #[derive(Clone, Copy)]
 struct Insn {
@@ -76,7 +77,7 @@ const fn insn(code: u8, dst: u8, src: u8, offset: i16, immediate: i32) -> Insn {
     Insn { code, registers: dst | (src << 4), offset, immediate }
 }
 
-/// `union bpf_attr` as `BPF_PROG_LOAD` reads it.
+/// Layout of `union bpf_attr` for `BPF_PROG_LOAD`.
 #[repr(C)]
 #[derive(Default)]
 struct LoadAttr {
@@ -89,7 +90,7 @@ struct LoadAttr {
     log_buf: u64,
 }
 
-/// `union bpf_attr` as `BPF_PROG_TEST_RUN` reads it.
+/// Layout of `union bpf_attr` for `BPF_PROG_TEST_RUN`.
 #[repr(C)]
 #[derive(Default)]
 struct RunAttr {
@@ -111,7 +112,7 @@ struct RunAttr {
     padding: u32,
 }
 
-/// `union bpf_attr` as `BPF_MAP_CREATE` reads it.
+/// Layout of `union bpf_attr` for `BPF_MAP_CREATE`.
 #[repr(C)]
 #[derive(Default)]
 struct MapAttr {
@@ -121,7 +122,7 @@ struct MapAttr {
     max_entries: u32,
 }
 
-/// `union bpf_attr` as `BPF_MAP_UPDATE_ELEM` reads it.
+/// Layout of `union bpf_attr` for `BPF_MAP_UPDATE_ELEM`.
 #[repr(C)]
 #[derive(Default)]
 struct ElementAttr {
@@ -132,7 +133,7 @@ struct ElementAttr {
     flags: u64,
 }
 
-/// `struct xdp_md`.
+/// Layout of the kernel's `struct xdp_md`.
 #[repr(C)]
 #[derive(Default)]
 struct XdpMd {
@@ -145,8 +146,8 @@ struct XdpMd {
 }
 
 fn bpf<T>(command: libc::c_long, attr: &mut T) -> io::Result<i32> {
-    // SAFETY: `attr` is a live, writable struct laid out as the kernel's union for this command, its length
-    // goes along, and every address inside was taken from a buffer that outlives the call.
+    // SAFETY: `attr` is a valid, writable struct with the layout that the kernel expects for this command, and its size
+    // is passed along with it. Every pointer in it refers to a buffer that outlives the call.
     let answer = unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_mut(attr), size_of::<T>()) };
     match i32::try_from(answer) {
         Ok(fd) if fd >= 0 => Ok(fd),
@@ -155,23 +156,23 @@ fn bpf<T>(command: libc::c_long, attr: &mut T) -> io::Result<i32> {
 }
 
 fn owned(fd: i32) -> OwnedFd {
-    // SAFETY: the kernel has just made this descriptor for us and nobody else knows it.
+    // SAFETY: The kernel has just returned this descriptor, so it has no other owner.
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
-/// An XDP program in the kernel.
+/// An XDP program loaded into the kernel.
 pub struct Program {
     fd: OwnedFd,
-    /// Keeps the clients' map alive as long as the program.
+    /// Keeps the client map alive for the lifetime of the program.
     _clients: OwnedFd,
 }
 
 impl Program {
-    /// Loads a program that gives every frame the bytes of one of `clients`, drawn at random, before `action`.
-    /// `clients` must be a power of two of rows; a row holds the bytes of all `fields` in their order.
+    /// Loads a program that rewrites each frame with a randomly chosen row of `clients` and then returns `action`. The
+    /// number of rows must be a power of two, and each row holds the bytes of all `fields` in order.
     ///
     /// # Errors
-    /// If the kernel refuses the map or the program, or the rows do not fit the fields.
+    /// Returns an error if the kernel rejects the map or the program, or if the rows do not match the fields.
     pub fn mixed(action: Action, fields: &[Field], clients: &[Vec<u8>]) -> Result<Program> {
         ensure!(clients.len().is_power_of_two(), "{} clients: not a power of two", clients.len());
         ensure!(4 * fields.len() <= CLIENT_BYTES, "{} fields: at most {}", fields.len(), CLIENT_BYTES / 4);
@@ -208,19 +209,20 @@ impl Program {
         Ok(Program { fd: load(&code)?, _clients: map })
     }
 
-    /// Feeds `frame` to the device `ifindex` of the caller's network namespace, `repeat` times.
+    /// Injects `frame` `repeat` times into interface `ifindex` in the caller's network namespace.
     ///
     /// # Errors
-    /// If the kernel refuses: no such device here, a kernel older than 5.18, a frame below 14 bytes.
+    /// Returns an error if the kernel rejects the request because the interface does not exist, the kernel is older
+    /// than 5.18, or the frame is shorter than 14 bytes.
     pub fn run(&self, frame: &[u8], ifindex: u32, repeat: u32, batch: u32) -> Result<()> {
         run(self.fd.as_fd(), frame, ifindex, repeat, batch)
     }
 }
 
-/// As [`Program::run`], for any XDP program.
+/// Like [`Program::run`], but for any XDP program.
 ///
 /// # Errors
-/// As there.
+/// Fails under the same conditions as that method.
 pub fn run(program: BorrowedFd<'_>, frame: &[u8], ifindex: u32, repeat: u32, batch: u32) -> Result<()> {
     let mut md = XdpMd { data_end: frame.len() as u32, ingress_ifindex: ifindex, ..XdpMd::default() };
     let mut attr = RunAttr {
@@ -248,20 +250,20 @@ pub fn run(program: BorrowedFd<'_>, frame: &[u8], ifindex: u32, repeat: u32, bat
     Ok(())
 }
 
-/// Loads a program that does nothing but drop.
+/// Loads a program that drops every frame.
 ///
 /// # Errors
-/// If the kernel refuses it.
+/// Returns an error if the kernel rejects the program.
 pub fn only_drops() -> Result<OwnedFd> {
     load(&[insn(0xb7, 0, 0, 0, Action::Drop as i32), insn(0x95, 0, 0, 0, 0)])
 }
 
-/// Attaches a program to the driver of a device, until the returned link is closed.
+/// Attaches a program to an interface in driver mode. It stays attached until the returned link is closed.
 ///
 /// # Errors
-/// If the driver refuses it.
+/// Returns an error if the driver rejects the program.
 pub fn attach(program: BorrowedFd<'_>, ifindex: u32) -> Result<OwnedFd> {
-    // `union bpf_attr` as `BPF_LINK_CREATE` reads it.
+    // Layout of `union bpf_attr` for `BPF_LINK_CREATE`.
     let mut attr = [program.as_raw_fd() as u32, ifindex, BPF_XDP, XDP_FLAGS_DRV_MODE];
     bpf(BPF_LINK_CREATE, &mut attr).map(owned).context("attaching an XDP program")
 }

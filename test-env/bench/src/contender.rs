@@ -1,4 +1,4 @@
-//! The rules that are measured: the target of their frames, and how they are loaded and removed.
+//! The rulesets under test: where their frames are sent, and how they are loaded and removed.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use onemac_rules::{Lease, Probes, Protocol, Service, SliceState, Wanted, ruleset
 use crate::lab::{self, CLUSTER_MAC, DEVICE, DEVICE_MAC, MULTICAST_MAC, VIP4, VIP6};
 use crate::product::{Product, Shape};
 
-/// Names that the promises refer to.
+/// Contender names that the performance targets refer to.
 pub const BARE: &str = "bare ingress drop";
 pub const OURS: &str = "onemac";
 pub const OURS_FEW_SLICES: &str = "onemac, 16 slices";
@@ -25,58 +25,58 @@ pub const MANY_SERVICES_REST: &str = "onemac, 32 services, the rest";
 pub const XT_CLUSTER: &str = "xt_cluster recipe";
 pub const XT_CLUSTER_EMULATED: &str = "xt_cluster recipe, EMULATED";
 
-/// Clients that are tried to find those that a contender rejects.
+/// Number of clients that are probed to find those that a contender rejects.
 pub const TRIED: u32 = 1024;
-/// Rejected clients whose packets are timed, mixed at random: a power of two for the injector. Enough that
-/// no look-up is always the same one.
+/// Number of rejected clients whose packets are timed, in random order. The injector requires a power of two. The
+/// number is large enough that lookups do not always hit the same entry.
 pub const CLIENTS: usize = 256;
 
-/// Rules, in the form in which the kernel gets them.
+/// A ruleset in the form in which it is loaded into the kernel.
 #[derive(Debug)]
 enum Rules {
-    /// No rule: the XDP program itself drops.
+    /// No rules. The XDP program itself drops the frames.
     Xdp,
     /// Text for `nft -f`.
     Nft(String),
-    /// Text for `iptables-restore`, of the flavour named.
+    /// Input for the given variant of `iptables-restore`.
     Iptables { flavour: String, text: String },
 }
 
-/// Hook at which a frame that the rules let pass is seen.
+/// The hook at which frames that pass the rules are observed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Witness {
-    /// Behind all other chains of the device's ingress.
+    /// After all other chains on the interface's ingress hook.
     Ingress,
-    /// Behind all other chains of local delivery.
+    /// After all other chains on the input hook.
     Input,
 }
 
-/// Way to find the clients that a contender rejects.
+/// How to determine which clients a contender rejects.
 #[derive(Debug)]
 pub enum Share {
-    /// Every client: the contender has no share of its own.
+    /// The contender owns no clients, so it rejects all of them.
     None,
-    /// Clients that the witness does not see; it must see some.
+    /// It rejects the clients that are not observed after its rules. At least one client must be observed.
     Seen,
-    /// Clients that the product names. Its rules let no client pass without the agent that renews the lease, so the witness
-    /// cannot tell.
+    /// It rejects the clients that onemac reports. They cannot be found by observation, because onemac's rules pass no
+    /// client unless an agent is renewing the lease.
     Told(Vec<IpAddr>),
 }
 
-/// One row of the table.
+/// A ruleset under test, shown as one row of the results table.
 #[derive(Debug)]
 pub struct Contender {
-    /// Name in the table.
+    /// Name shown in the results table.
     pub name: String,
-    /// Description for the JSON output and the reader.
+    /// Human-readable description, included in the JSON output.
     pub what: String,
-    /// The address that its frames are sent to.
+    /// Destination IP address of the test frames.
     pub vip: IpAddr,
-    /// The MAC address that its frames are sent to.
+    /// Destination MAC address of the test frames.
     pub mac: [u8; 6],
     /// Hook at which a rejected frame must not be seen.
     pub witness: Witness,
-    /// Clients that it rejects.
+    /// The clients that this contender rejects.
     pub share: Share,
     rules: Rules,
 }
@@ -94,10 +94,10 @@ impl Contender {
         }
     }
 
-    /// Reads the rules from an nft file of the caller's.
+    /// Reads the rules from a user-supplied nft file.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// Returns an error if the file cannot be read.
     pub fn from_file(path: &Path) -> Result<Contender> {
         let text = std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
         let name = path.file_stem().unwrap_or(path.as_os_str()).to_string_lossy();
@@ -109,10 +109,10 @@ impl Contender {
         matches!(self.rules, Rules::Xdp)
     }
 
-    /// Loads the rules into the kernel, which must have no others.
+    /// Loads the rules into the kernel. No other rules may be loaded.
     ///
     /// # Errors
-    /// If nft or iptables refuses.
+    /// Returns an error if nft or iptables fails.
     pub fn load(&self) -> Result<()> {
         match &self.rules {
             Rules::Xdp => Ok(()),
@@ -127,7 +127,7 @@ impl Contender {
     /// Removes all rules from the kernel.
     ///
     /// # Errors
-    /// If nft or iptables refuses.
+    /// Returns an error if nft or iptables fails.
     pub fn unload(&self) -> Result<()> {
         if let Rules::Iptables { flavour, text } = &self.rules
             && flavour == "legacy"
@@ -140,10 +140,10 @@ impl Contender {
     }
 }
 
-/// The product as it is shipped, and with changes to figures that must not matter.
+/// Returns contenders for onemac with its default settings, and with variations that should not affect the cost.
 ///
 /// # Errors
-/// If the product's rules cannot be had.
+/// Returns an error if onemac's rules cannot be generated.
 pub fn ours() -> Result<Vec<Contender>> {
     let usual = Shape { slices: 1024, vips4: vips4(1), vips6: vec![VIP6] };
     let shapes = [
@@ -172,7 +172,7 @@ pub fn ours() -> Result<Vec<Contender>> {
     Ok(ours)
 }
 
-/// Clients of other hosts, as many as are measured.
+/// Finds as many clients owned by other hosts as the measurement needs.
 fn told(product: &Product, vip: IpAddr) -> Result<Share> {
     let mut rejected = Vec::new();
     for number in 0..TRIED {
@@ -187,12 +187,12 @@ fn told(product: &Product, vip: IpAddr) -> Result<Share> {
     Ok(Share::Told(rejected))
 }
 
-/// Rules that `onemac plan` cannot print: some services, under a lease.
+/// Renders rules for the given services with a valid lease, which `onemac plan` cannot print.
 fn of_services(services: Vec<Service>) -> String {
     ruleset(&wanted(services)).to_nft()
 }
 
-/// The state of a host with these services, under a lease.
+/// Returns the desired state of a host that has the given services and a valid lease.
 pub fn wanted(services: Vec<Service>) -> Wanted {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Wanted {
@@ -218,7 +218,7 @@ pub fn wanted(services: Vec<Service>) -> Wanted {
         inside: Default::default(),
         gossip: None,
         probes: Some(Probes { port: 7946, ..Probes::default() }),
-        // Each turn begins with a fresh lease.
+        // Each measurement starts with a fresh lease.
         lease: Some(Lease {
             timeout: LEASE,
             deadline_unix_ns: now.as_nanos() as u64 + LEASE.as_nanos() as u64,
@@ -229,13 +229,13 @@ pub fn wanted(services: Vec<Service>) -> Wanted {
     }
 }
 
-/// Slices of the rules that are made here.
+/// Number of slices in the rulesets generated here.
 pub const SLICES: u32 = 1024;
 
 const LEASE: Duration = Duration::from_secs(3600);
 
-/// The product with some services and a quarter of the slices of each. The frames are for a service with a port, or for
-/// the one that takes the rest.
+/// Returns contenders for onemac with varying numbers of services, where the host owns a quarter of each service's
+/// slices. The frames are addressed either to a port-based service or to the catch-all service.
 pub fn ours_by_port() -> Vec<Contender> {
     let quarter = |service: Service| service.owning((0..SLICES).step_by(4));
     let rest = || quarter(Service::everything("default", true));
@@ -264,14 +264,16 @@ pub fn ours_by_port() -> Vec<Contender> {
     .into()
 }
 
-/// Rules behind all others of local delivery, which drop accepted packets: so all contenders end alike.
+/// Rules that run last on the input hook and drop accepted packets, so that processing ends the same way for every
+/// contender.
 const SINK: &str =
     "table inet sink {\n chain input {\n  type filter hook input priority 100; policy drop;\n }\n}\n";
 
-/// The product's rules that accept packets, with and without connection tracking; and no rules, to compare.
+/// Returns contenders for onemac's rules that accept packets, with and without connection tracking, plus a baseline
+/// with no rules.
 ///
 /// # Errors
-/// If one of the `files` with further rules cannot be read.
+/// Returns an error if one of the additional rule `files` cannot be read.
 pub fn accepting(files: &[PathBuf]) -> Result<Vec<Contender>> {
     let all = |state, tracked| {
         let slices = (0..SLICES).map(|n| (n, state)).collect();
@@ -286,7 +288,8 @@ pub fn accepting(files: &[PathBuf]) -> Result<Vec<Contender>> {
     .map(|(name, what, text)| Ok(Contender::new(name, what, Rules::Nft(text))));
     let accepting = |mut contender: Contender| {
         if let Rules::Nft(text) = &mut contender.rules {
-            // Without rules a frame must come to the device's own address. With them, such a frame costs more: it is noted.
+            // Without rules, frames must be addressed to the interface's own MAC. With rules, such frames would cost
+            // more because they are recorded.
             if text.is_empty() {
                 contender.mac = DEVICE_MAC;
             }
@@ -298,10 +301,11 @@ pub fn accepting(files: &[PathBuf]) -> Result<Vec<Contender>> {
     built_in.into_iter().chain(tried).map(|contender| contender.map(accepting)).collect()
 }
 
-/// All other contenders. Needs the namespace, to see whether the kernel has xt_cluster.
+/// Returns the contenders other than onemac. Must be called inside the namespace, because it probes the kernel for
+/// xt_cluster.
 ///
 /// # Errors
-/// If iptables is missing.
+/// Returns an error if iptables is not installed.
 pub fn rivals(flavour: &str, emulate: bool) -> Result<Vec<Contender>> {
     let bare = format!(
         "table netdev bare {{\n chain ingress {{\n  type filter hook ingress device \"{DEVICE}\" priority 0; \
@@ -322,8 +326,8 @@ pub fn rivals(flavour: &str, emulate: bool) -> Result<Vec<Contender>> {
     ])
 }
 
-/// iptables-extensions(8), section "cluster", for node 1 of 4 on one device; without its arptables part,
-/// which no IPv4 packet meets.
+/// Builds the recipe from the "cluster" section of iptables-extensions(8), for node 1 of 4 on one interface. The
+/// arptables part is omitted because IPv4 packets never traverse it.
 fn xt_cluster(flavour: &str, emulate: bool) -> Result<Contender> {
     let text = format!(
         "*mangle\n\
@@ -336,14 +340,14 @@ fn xt_cluster(flavour: &str, emulate: bool) -> Result<Contender> {
         format!("iptables-extensions(8), cluster: two rules in mangle PREROUTING (iptables-{flavour})");
     let rules = Rules::Iptables { flavour: flavour.into(), text };
     let mut cluster = Contender::new(XT_CLUSTER, &what, rules);
-    // The manual page asks for this setting, which exists once conntrack is loaded.
+    // The man page requires this sysctl, which exists only after conntrack is loaded.
     let present = cluster.load().and_then(|()| lab::sysctl("net/netfilter/nf_conntrack_tcp_loose", "0"));
     cluster.unload()?;
     if emulate || present.is_err() {
         if let Err(error) = present {
             eprintln!("reject: WARNING: this kernel has no xt_cluster ({error:#}); it is EMULATED with nft");
         }
-        // The same hook and order, and like the original it asks conntrack for the client.
+        // The emulation uses the same hook and order as the original, and also takes the client address from conntrack.
         let text = format!(
             "table ip cluster {{\n chain prerouting {{\n  type filter hook prerouting priority mangle; policy \
              accept;\n  iifname \"{DEVICE}\" jhash ct original ip saddr mod 4 seed 0xdeadbeef == 0 meta mark \
@@ -357,8 +361,8 @@ fn xt_cluster(flavour: &str, emulate: bool) -> Result<Contender> {
     Ok(cluster)
 }
 
-/// The technique as it was published in 2001, for host 0 of 4: all hosts have the same MAC address, and
-/// INPUT tells clients apart by the last bits of their address. Rebuilt from its description.
+/// Reconstructs the technique published in 2001 from its description, for host 0 of 4. All hosts share one MAC address,
+/// and the INPUT chain selects clients by the low bits of their address.
 fn recipe_2001(flavour: &str) -> Contender {
     let mut text = String::from(
         "*filter\n-A INPUT -i lo -j ACCEPT\n-A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT\n",
@@ -376,8 +380,8 @@ fn recipe_2001(flavour: &str) -> Contender {
     recipe
 }
 
-/// `count` IPv4 VIPs, the one that is measured among them, the others strewn over a /16 so that no prefix
-/// covers them.
+/// Returns `count` IPv4 VIPs, including the one that is measured. The others are scattered over a /16 so that they
+/// cannot be merged into a prefix.
 fn vips4(count: usize) -> Vec<Ipv4Addr> {
     let strewn = (1u32..).map(|n| {
         let bytes = n.wrapping_mul(40_503).to_be_bytes();
@@ -386,9 +390,9 @@ fn vips4(count: usize) -> Vec<Ipv4Addr> {
     std::iter::once(VIP4).chain(strewn).take(count).collect()
 }
 
-/// The `number`th client address of the family of `vip`.
+/// Returns client address `number` in the address family of `vip`.
 pub fn client(vip: IpAddr, number: u32) -> IpAddr {
-    // A step that is coprime to the range, so that no address comes twice and neighbours are far apart.
+    // The step is coprime to the range, so no address repeats and consecutive clients are far apart.
     let strewn = number.wrapping_mul(2_654_435_761);
     match vip {
         IpAddr::V4(_) => Ipv4Addr::from(0x0a00_0000 | (strewn & 0x00ff_ffff)).into(),
@@ -406,7 +410,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_and_vips_are_all_different() {
+    fn clients_and_vips_are_unique() {
         for vip in [IpAddr::V4(VIP4), IpAddr::V6(VIP6)] {
             let clients: BTreeSet<IpAddr> = (0..4096).map(|n| client(vip, n)).collect();
             assert_eq!(clients.len(), 4096);

@@ -1,4 +1,4 @@
-//! The frames that are fed to the device: one small UDP query or TCP SYN from a client to the VIP.
+//! The frames injected into the interface: a small UDP query or a TCP SYN from a client to the VIP.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,26 +6,26 @@ use onemac_testkit::frames::{self, Mac};
 
 use crate::bpf::Field;
 
-/// UDP or TCP.
+/// The kind of transport packet in a test frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Transport {
-    /// A query of 40 bytes to port 53.
+    /// A 40-byte query to port 53.
     Udp,
     /// A SYN to port 80.
     Tcp,
-    /// A segment without data of a connection to port 80.
+    /// An empty ACK on an established connection to port 80.
     Ack,
 }
 
-/// The port that all frames come from.
+/// Source port of all frames.
 pub const CLIENT_PORT: u16 = 0x9c40;
 
 const ETHERNET_BYTES: usize = 14;
 
-/// One frame from `client` to `vip`, addressed to `mac`; all checksums are right.
+/// Builds a frame with valid checksums from `client` to `vip`, with destination MAC `mac`.
 ///
 /// # Panics
-/// Never for two addresses of one family; two families would be a mistake of this program.
+/// Panics if the two addresses belong to different families, which would be a bug in the caller.
 #[must_use]
 pub fn frame(mac: Mac, client: IpAddr, vip: IpAddr, transport: Transport) -> Vec<u8> {
     let client = SocketAddr::new(client, CLIENT_PORT);
@@ -37,7 +37,7 @@ pub fn frame(mac: Mac, client: IpAddr, vip: IpAddr, transport: Transport) -> Vec
     frames::ethernet_ip(mac, [0x02, 0, 0, 0, 0, 0x99], &packet)
 }
 
-/// Fields in which the frames of two clients differ, for [`crate::bpf::Program::mixed`].
+/// Returns the fields that differ between the frames of different clients, for use with [`crate::bpf::Program::mixed`].
 #[must_use]
 pub fn client_fields(vip: IpAddr, transport: Transport) -> Vec<Field> {
     let mut fields = Vec::new();
@@ -48,7 +48,7 @@ pub fn client_fields(vip: IpAddr, transport: Transport) -> Vec<Field> {
             ETHERNET_BYTES + 20
         }
         IpAddr::V6(_) => {
-            // Clients differ in the second four bytes of their address only.
+            // Client addresses differ only in their second group of four bytes.
             fields.push(Field { offset: ETHERNET_BYTES + 8 + 4, len: 4 });
             ETHERNET_BYTES + 40
         }
@@ -57,7 +57,7 @@ pub fn client_fields(vip: IpAddr, transport: Transport) -> Vec<Field> {
     fields
 }
 
-/// The bytes of `frame` at `fields`, one behind the other.
+/// Returns the concatenated bytes of the given `fields` of `frame`.
 #[must_use]
 pub fn row(frame: &[u8], fields: &[Field]) -> Vec<u8> {
     fields.iter().flat_map(|field| &frame[field.offset..field.offset + field.len]).copied().collect()
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_makes_one_clients_frame_into_anothers() {
+    fn row_rewrites_frame_for_another_client() {
         let (vip, transport) = ("192.0.2.53".parse().unwrap(), Transport::Tcp);
         let [mut one, other] =
             ["10.0.0.1", "10.99.3.7"].map(|client| frame([0; 6], client.parse().unwrap(), vip, transport));

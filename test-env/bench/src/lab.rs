@@ -1,6 +1,6 @@
-//! The place of the measurement: a network namespace of this process with a veth pair in it.
+//! The benchmark environment: a private network namespace containing a veth pair.
 //!
-//! The namespace has no name and ends with the process; the machine's own network is never touched.
+//! The namespace is anonymous and is destroyed when the process exits. The machine's own network is never modified.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::process::Command;
@@ -13,38 +13,39 @@ use onemac_testkit::command::finish_with_input;
 pub use onemac_testkit::command::run;
 pub use onemac_testkit::netns::sysctl;
 
-/// The device that receives the frames.
+/// The interface that receives the frames.
 pub const DEVICE: &str = "service";
-/// The device's own MAC address.
+/// The interface's own MAC address.
 pub const DEVICE_MAC: [u8; 6] = [0x02, 0, 0, 0, 0, 0x11];
-/// The shared address, as onemac makes it from the first VIP.
+/// The cluster MAC address, as onemac derives it from the first VIP.
 pub const CLUSTER_MAC: [u8; 6] = [0x02, 0xbf, 192, 0, 2, 53];
-/// The shared address in iptables-extensions(8).
+/// The cluster MAC address used in iptables-extensions(8).
 pub const MULTICAST_MAC: [u8; 6] = [0x01, 0x00, 0x5e, 0x00, 0x01, 0x01];
-/// The VIP that the IPv4 frames are for.
+/// Destination VIP of the IPv4 frames.
 pub const VIP4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 53);
-/// The VIP that the IPv6 frames are for.
+/// Destination VIP of the IPv6 frames.
 pub const VIP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x53);
 
-/// The namespace, entered, with the device in it.
+/// The network namespace that this process has entered, containing the test interface.
 pub struct Lab {
-    /// The device's index.
+    /// Index of the test interface.
     pub ifindex: u32,
 }
 
 impl Lab {
-    /// Moves this thread, which is the only one, into a fresh network namespace and makes the device there, with the IPv4 VIP on
-    /// it: the older recipes drop in the stack, which needs a destination for each packet.
+    /// Moves the process's only thread into a new network namespace and creates the test interface there. The IPv4 VIP
+    /// is assigned to the interface, because the older recipes drop packets inside the IP stack, which needs a local
+    /// destination for each packet.
     ///
     /// # Errors
-    /// Without root, or if `ip` is missing.
+    /// Returns an error if the caller is not root or `ip` is not installed.
     pub fn enter() -> Result<Lab> {
         Netns::new()?.enter()?;
-        // The far end sends no frame of its own, so only ours are on the device.
+        // The peer end is kept silent, so that the interface receives only injected frames.
         for line in [
             "link set lo up",
             "link add service address 02:00:00:00:00:11 type veth peer name far",
-            // Older kernels refuse a chain for a device that is not there.
+            // Older kernels reject a chain for an interface that does not exist.
             "link add onemac0 type veth peer name unused",
             "link set far arp off addrgenmode none up",
             "link set service addrgenmode none up",
@@ -60,10 +61,10 @@ impl Lab {
     }
 }
 
-/// Keeps the process on one core; the last one if none is named, because interrupts tend to be on the first.
+/// Pins the process to one core. The default is the last core, because interrupts tend to be handled on the first.
 ///
 /// # Errors
-/// If there is no such core.
+/// Returns an error if the core does not exist.
 pub fn pin(core: Option<usize>) -> Result<()> {
     let last = std::thread::available_parallelism().map_or(0, |cores| cores.get() - 1);
     let core = core.unwrap_or(last);
@@ -72,10 +73,10 @@ pub fn pin(core: Option<usize>) -> Result<()> {
     sched_setaffinity(Pid::from_raw(0), &set).with_context(|| format!("pinning to core {core}"))
 }
 
-/// Runs a program with `input` on its standard input, and returns what it printed.
+/// Runs a command with `input` on its standard input, and returns its output.
 ///
 /// # Errors
-/// If it cannot be started or fails; the error contains its standard error.
+/// Returns an error if the command cannot be started or fails. The error includes the command's stderr.
 pub fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<String> {
     finish_with_input(Command::new(program).args(arguments), input)
 }

@@ -1,9 +1,9 @@
-//! Nanoseconds per rejected packet: onemac's rules beside the bare drop, XDP and the older recipes.
+//! Measures the cost per rejected packet of onemac's rules, compared with a bare drop rule, XDP and the older recipes.
 //!
-//! One run, one device, one injector; every contender in turn, round after round: a ratio is the median of the rounds'
-//! ratios, so that a machine that is slower for a while slows both sides. A figure is the processor time of the single thread.
-//! Only rejected clients are timed: a witness behind each contender's rules first shows which clients it rejects.
-//! docs/figures.md has the results.
+//! All contenders use the same interface and injector, and take turns over many rounds within a single run. Each
+//! reported ratio is the median of the per-round ratios, so a temporary slowdown of the machine affects both sides
+//! equally. Costs are in nanoseconds of CPU time on a single thread. Only rejected clients are timed. They are
+//! identified beforehand by an observer chain placed after each contender's rules. The results are in docs/figures.md.
 
 mod bpf;
 mod contender;
@@ -37,7 +37,7 @@ struct Args {
     /// Print the results as JSON instead of a table.
     #[arg(long)]
     json: bool,
-    /// Smoke test: few frames, no targets checked.
+    /// Run a smoke test with few frames and without checking the targets.
     #[arg(long)]
     quick: bool,
     /// Rounds per ruleset.
@@ -55,7 +55,7 @@ struct Args {
     /// CPU to run on (default: the last one).
     #[arg(long)]
     core: Option<usize>,
-    /// The iptables variant for the older recipes: nft (Debian's own) or legacy.
+    /// The iptables variant for the older recipes: nft (Debian's default) or legacy.
     #[arg(long, default_value = "nft", value_parser = ["nft", "legacy"])]
     iptables: String,
     /// Measure the emulation of xt_cluster, as on a kernel that lacks it.
@@ -64,16 +64,16 @@ struct Args {
     /// Measure the cost of connection tracking for accepted packets. No targets are checked.
     #[arg(long)]
     accepted: bool,
-    /// Measure onemac's XDP program next to one that only drops.
+    /// Compare onemac's XDP program with one that drops every frame.
     #[arg(long, conflicts_with_all = ["accepted", "tries"])]
     xdp: bool,
-    /// Also measure this nft file (device "service"; it must let some of 10.0.0.0/8 pass and drop others, or with
-    /// --accepted all).
+    /// Also measure this nft file. It must use the interface "service", and must pass some clients in 10.0.0.0/8 and
+    /// drop others. With --accepted, it must pass all of them.
     #[arg(long = "try", value_name = "FILE")]
     tries: Vec<PathBuf>,
 }
 
-/// Exit code if the measurement is impossible here, as in automake's tests.
+/// Exit code used when the benchmark cannot run on this machine, following automake's convention for skipped tests.
 const NOT_RUN: u8 = 77;
 
 fn main() -> ExitCode {
@@ -91,14 +91,14 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns true if every promise held, or none was judged.
+/// Returns true if every target was met or the targets were not checked.
 fn run(args: &Args) -> Result<bool> {
     ensure!((1..=256).contains(&args.batch), "--batch {}: must be 1 to 256", args.batch);
     ensure!(args.rounds > 0 && args.frames > 0, "--rounds and --frames must be at least 1");
     let _line = progress::show();
     let (rounds, frames) = if args.quick { (2, 20_000) } else { (args.rounds, args.frames) };
     let effort = Effort { rounds, frames, batch: args.batch, transport: args.transport };
-    // The product prints its rules before there is a namespace: it needs none for this.
+    // Generate onemac's rules before entering the namespace, which is not needed for this step.
     let ours = if args.accepted || args.xdp { Vec::new() } else { contender::ours()? };
     let lab = Lab::enter()?;
     lab::pin(args.core)?;

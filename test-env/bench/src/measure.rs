@@ -1,4 +1,5 @@
-//! The measurement: first a check that every contender rejects what it should, then round after round.
+//! Runs the measurement: first verifies that every contender rejects the right clients, then times them over many
+//! rounds.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,29 +14,29 @@ use crate::contender::{CLIENTS, Contender, Share, TRIED, Witness, client};
 use crate::frame::{self, Transport};
 use crate::lab::{self, DEVICE, Lab};
 
-/// Extent of a measurement.
+/// Parameters of a measurement.
 #[derive(Clone, Copy, Debug)]
 pub struct Effort {
-    /// Turns of every contender.
+    /// Number of times each contender is measured.
     pub rounds: usize,
-    /// Timed frames in one turn.
+    /// Number of timed frames per contender in each round.
     pub frames: u32,
-    /// Frames that are handed to the stack at once.
+    /// Number of frames passed to the network stack at once.
     pub batch: u32,
     /// Transport protocol of the frames.
     pub transport: Transport,
 }
 
-/// Result of one contender.
+/// The result for one contender.
 #[derive(Debug)]
 pub struct Figure {
-    /// [`Contender::name`].
+    /// A copy of [`Contender::name`].
     pub name: String,
-    /// [`Contender::what`].
+    /// A copy of [`Contender::what`].
     pub what: String,
-    /// Clients that it let pass, of [`TRIED`]; none for the product, whose lease is not renewed here.
+    /// Number of clients that passed, out of [`TRIED`]. This is zero for onemac, because its lease is not renewed here.
     pub accepted_clients: usize,
-    /// Nanoseconds of CPU time for one frame, a value for each round.
+    /// CPU time per frame in nanoseconds, with one value per round.
     pub ns: Vec<f64>,
 }
 
@@ -47,10 +48,10 @@ struct Turn<'a> {
     accepted_clients: usize,
 }
 
-/// Checks every contender, then measures all of them in turn.
+/// Verifies every contender, then measures them in turn.
 ///
 /// # Errors
-/// If one cannot be loaded, or does not reject what it should, or the injector does not work.
+/// Returns an error if a contender cannot be loaded or rejects the wrong clients, or if the injector does not work.
 pub fn all(lab: &Lab, contenders: &[Contender], effort: Effort) -> Result<Vec<Figure>> {
     let mut turns = Vec::new();
     for contender in contenders {
@@ -71,16 +72,16 @@ fn rounds(lab: &Lab, turns: &[Turn<'_>], effort: Effort) -> Result<Vec<Figure>> 
     Ok(turns.iter().zip(times).map(figure).collect())
 }
 
-/// Times each of so many contenders, round after round; returns the times of each.
+/// Times each of `count` contenders once per round, and returns the times grouped by contender.
 ///
 /// # Errors
-/// Those of `time`.
+/// Propagates errors from `time`.
 pub fn in_turns(count: usize, effort: Effort, time: impl Fn(usize) -> Result<f64>) -> Result<Vec<Vec<f64>>> {
     let mut times = vec![Vec::new(); count];
     progress::tell("measuring");
     for round in 0..effort.rounds {
         progress::part("round", round + 1, effort.rounds);
-        // Each round begins with another contender, so that none always comes after the same neighbour.
+        // Start each round with a different contender, so that the order does not bias the results.
         for turn in (0..count).map(|turn| (turn + round) % count) {
             times[turn].push(time(turn)?);
         }
@@ -88,10 +89,10 @@ pub fn in_turns(count: usize, effort: Effort, time: impl Fn(usize) -> Result<f64
     Ok(times)
 }
 
-/// As [`all`], for packets that are accepted: checks that those of every client arrive, and measures them.
+/// Like [`all`], but for accepted packets. Verifies that every client's packets arrive, then measures them.
 ///
 /// # Errors
-/// As [`all`].
+/// Same as [`all`].
 pub fn accepted(lab: &Lab, contenders: &[Contender], effort: Effort) -> Result<Vec<Figure>> {
     let clients: Vec<IpAddr> = (0..CLIENTS as u32).map(|n| client(contenders[0].vip, n)).collect();
     if effort.transport == Transport::Ack {
@@ -118,7 +119,7 @@ pub fn accepted(lab: &Lab, contenders: &[Contender], effort: Effort) -> Result<V
     rounds(lab, &turns, effort)
 }
 
-/// Makes conntrack know a connection of each client.
+/// Creates a conntrack entry for an established connection from each client.
 fn connect(clients: &[IpAddr], vip: IpAddr) -> Result<()> {
     let lines: String = clients
         .iter()
@@ -143,14 +144,15 @@ fn time(lab: &Lab, turn: &Turn, effort: Effort) -> Result<f64> {
     Ok(spent as f64 / f64::from(effort.frames))
 }
 
-/// CPU time of this thread. The kernel handles the frames within the thread's own system call, so this is all of it, and other
-/// processes on the core do not count; nor does the wait for a grace period with which the kernel begins and ends each run.
+/// Returns the CPU time of this thread. The kernel processes the frames inside the thread's own system call, so this
+/// captures their full cost. It excludes other processes on the core and the grace periods that the kernel waits for at
+/// the start and end of each run.
 pub fn cpu_ns() -> Result<i64> {
     let now = clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).context("reading the thread's CPU time")?;
     Ok(now.tv_sec() * 1_000_000_000 + now.tv_nsec())
 }
 
-/// Finds the clients that the contender rejects, and checks that it does so.
+/// Finds the clients that the contender rejects, and verifies that it drops their packets.
 fn prepare<'a>(lab: &Lab, contender: &'a Contender, effort: Effort) -> Result<Turn<'a>> {
     let about = || format!("trying out \"{}\"", contender.name);
     let tried: Vec<IpAddr> = (0..TRIED).map(|number| client(contender.vip, number)).collect();
@@ -159,7 +161,7 @@ fn prepare<'a>(lab: &Lab, contender: &'a Contender, effort: Effort) -> Result<Tu
         let program = mixed(contender, Action::Drop, &tried, effort.transport)?;
         return Ok(Turn { contender, frame, program, accepted_clients: 0 });
     }
-    // At 64 frames a client the chance that one of them is never drawn is 1e-25.
+    // With 64 frames per client, the probability that some client is never picked is 1e-25.
     let frames = TRIED * 64;
     let all = mixed(contender, Action::Pass, &tried, effort.transport)?;
     let feed = |program: &Program, rules: bool| -> Result<BTreeSet<IpAddr>> {
@@ -215,7 +217,7 @@ fn mixed(contender: &Contender, action: Action, clients: &[IpAddr], transport: T
     Program::mixed(action, &fields, &rows)
 }
 
-/// Rules that record the clients that they see, behind all chains with a lower priority.
+/// Returns rules that record the clients they see. They run after all chains with a lower priority value.
 fn witness(contender: &Contender, priority: i32) -> String {
     let (kind, saddr) = match contender.vip {
         IpAddr::V4(_) => ("ipv4_addr", "ip saddr"),

@@ -1,4 +1,4 @@
-//! The product's rules and its owners of clients, as the `onemac` command prints them for any user.
+//! Obtains onemac's rules and client ownership by running the `onemac` command, as any user would.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::OpenOptionsExt;
@@ -9,22 +9,22 @@ use serde_json::Value;
 
 use crate::lab::{self, DEVICE};
 
-/// The host whose rules are measured, and all hosts that are alive: each has a quarter of the slices.
+/// The host whose rules are measured, and the list of live hosts. Each host owns a quarter of the slices.
 const HOST: &str = "a";
 const ALIVE: &str = "a,b,c,d";
 
-/// Sizes in which two clusters may differ.
+/// The size parameters of a cluster.
 #[derive(Clone, Debug)]
 pub struct Shape {
-    /// Slices of the client hash space.
+    /// Number of slices in the client hash space.
     pub slices: u32,
-    /// IPv4 VIPs; the first gives the cluster MAC.
+    /// IPv4 VIPs. The cluster MAC is derived from the first one.
     pub vips4: Vec<Ipv4Addr>,
     /// IPv6 VIPs.
     pub vips6: Vec<Ipv6Addr>,
 }
 
-/// A cluster of one shape, defined in a directory that is removed on drop.
+/// A cluster configuration in a temporary directory that is removed on drop.
 pub struct Product {
     binary: String,
     directory: PathBuf,
@@ -39,10 +39,11 @@ impl Drop for Product {
 }
 
 impl Product {
-    /// Defines a cluster of this shape for the binary named by `ONEMAC_BIN`, or the one beside this program.
+    /// Writes a cluster configuration with the given parameters. Uses the binary named by `ONEMAC_BIN`, or else the one
+    /// next to this executable.
     ///
     /// # Errors
-    /// If the binary is missing or the definition cannot be written.
+    /// Returns an error if the binary is missing or the configuration cannot be written.
     pub fn new(shape: &Shape) -> Result<Product> {
         let beside = std::env::current_exe().context("finding this program")?.with_file_name("onemac");
         let binary = std::env::var_os("ONEMAC_BIN").map_or(beside, PathBuf::from);
@@ -56,26 +57,26 @@ impl Product {
         std::fs::create_dir(&directory).with_context(|| format!("making {}", directory.display()))?;
         let file = directory.join("cluster.yaml").display().to_string();
         let product = Product { binary: binary.display().to_string(), directory, file };
-        // Always the same secret: always the same seed, owners and clients.
+        // A fixed secret keeps the seed, the slice owners and the selected clients the same in every run.
         write(&product.directory.join("secret.key"), &"5e".repeat(32))?;
         write(Path::new(&product.file), &definition(shape))?;
         Ok(product)
     }
 
-    /// The nft text that the product would install on the host.
+    /// Returns the nft ruleset that onemac would install on the host.
     ///
     /// # Errors
-    /// If `onemac plan` fails or prints something else than agreed.
+    /// Returns an error if `onemac plan` fails or prints unexpected output.
     pub fn rules(&self) -> Result<String> {
         let plan = self.ask(&["plan", &self.file, "--host", HOST, "--alive", ALIVE, "--json"])?;
         let text = plan["nft"].as_str().context("`onemac plan --json` printed no `nft`")?;
         Ok(text.to_string())
     }
 
-    /// Whether the client belongs to another host.
+    /// Returns whether the client belongs to another host.
     ///
     /// # Errors
-    /// If `onemac owner` fails or prints something else than agreed.
+    /// Returns an error if `onemac owner` fails or prints unexpected output.
     pub fn rejects(&self, client: IpAddr) -> Result<bool> {
         let client = client.to_string();
         let said = self.ask(&["owner", &client, "--config", &self.file, "--alive", ALIVE, "--json"])?;
@@ -107,7 +108,7 @@ fn definition(shape: &Shape) -> String {
     text
 }
 
-/// Writes a file that only its owner can read: the product refuses a secret that others can read.
+/// Writes a file that only its owner can read, because onemac rejects a secret that is readable by others.
 fn write(path: &Path, text: &str) -> Result<()> {
     use std::io::Write;
     let mut options = std::fs::OpenOptions::new();

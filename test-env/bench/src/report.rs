@@ -1,4 +1,4 @@
-//! Report of the figures: promises, table, JSON.
+//! Checks the results against the performance targets and formats them as a table or as JSON.
 
 use anyhow::{Context, Result};
 use serde_json::json;
@@ -9,20 +9,21 @@ use crate::contender::{
 };
 use crate::measure::{Effort, Figure};
 
-/// Limit on the cost, as a multiple of the bare drop.
+/// Maximum cost, as a multiple of the bare drop rule.
 const MOST_OF_BARE: f64 = 1.35;
-/// Limit on the cost, as a multiple of the `xt_cluster` recipe. A third was the aim and cannot be reached by any rule of
-/// nftables: the bare drop alone costs 0.39 of the recipe (docs/figures.md). This limit holds the ratio that was reached.
+/// Maximum cost, as a multiple of the `xt_cluster` recipe. The original goal was one third, but no nftables rule can
+/// achieve that, because a bare drop already costs 0.39 of the recipe (docs/figures.md). This limit protects the ratio
+/// that was achieved.
 const MOST_OF_XT_CLUSTER: f64 = 0.6;
-/// Limit on the ratio of two costs whose difference must not matter.
+/// Maximum ratio between two costs that are expected to be equal.
 const MOST_DIFFERENCE: f64 = 1.05;
-/// Limit on the cost with any number of services, as a multiple of that with one.
+/// Maximum cost with any number of services, as a multiple of the cost with one service.
 const MOST_OF_ONE_SERVICE: f64 = 1.1;
 
-/// A promise and its measured ratio.
+/// A performance target and its measured ratio.
 #[derive(Debug)]
 pub struct Promise {
-    /// Text of the promise.
+    /// Description of the target.
     pub says: String,
     /// Highest ratio allowed.
     pub at_most: f64,
@@ -39,20 +40,20 @@ impl Promise {
 /// Results of a run.
 #[derive(Debug)]
 pub struct Outcome {
-    /// Figures, one for each contender.
+    /// One result per contender.
     pub figures: Vec<Figure>,
-    /// Promises with their measured ratios.
+    /// The performance targets with their measured ratios.
     pub promises: Vec<Promise>,
-    /// Extent of the measurement.
+    /// Parameters of the measurement.
     pub effort: Effort,
-    /// Whether the promises count; not after a quick run.
+    /// Whether the targets are enforced. False for a quick run.
     pub judged: bool,
 }
 
-/// The promises of the project for these figures.
+/// Evaluates the project's performance targets against the given results.
 ///
 /// # Errors
-/// If a contender that they speak of is missing.
+/// Returns an error if a contender that a target refers to was not measured.
 pub fn promises(figures: &[Figure]) -> Result<Vec<Promise>> {
     let cluster = if find(figures, XT_CLUSTER).is_ok() { XT_CLUSTER } else { XT_CLUSTER_EMULATED };
     let mut promises = Vec::new();
@@ -77,8 +78,8 @@ fn find<'a>(figures: &'a [Figure], name: &str) -> Result<&'a Figure> {
     figures.iter().find(|figure| figure.name == name).with_context(|| format!("\"{name}\" was not measured"))
 }
 
-/// Cost of `one` as a multiple of `other`: the median of the rounds' ratios, so that a machine that is slower for a while slows
-/// both sides of each.
+/// Returns the cost of `one` as a multiple of `other`. This is the median of the per-round ratios, so a temporary
+/// slowdown of the machine affects both sides equally.
 pub fn ratio(one: &Figure, other: &Figure) -> f64 {
     quantile(&one.ns.iter().zip(&other.ns).map(|(one, other)| one / other).collect::<Vec<_>>(), 0.5)
 }
@@ -92,15 +93,15 @@ fn quantile(values: &[f64], share: f64) -> f64 {
 }
 
 impl Outcome {
-    /// Whether every promise held, or none was judged.
+    /// Returns whether every target was met or the targets were not checked.
     pub fn held(&self) -> bool {
         !self.judged || self.promises.iter().all(Promise::held)
     }
 
-    /// Table for people.
+    /// Formats the results as a human-readable table.
     pub fn table(&self) -> String {
         let bare = self.figures.iter().find(|figure| figure.name == BARE);
-        // Without the bare drop, the first contender is the one that the others are compared with.
+        // If the bare drop was not measured, use the first contender as the baseline.
         let compared = if bare.is_some() { "x bare" } else { "x first" };
         let bare = bare.or(self.figures.first());
         let mut text = format!("{:<30} {:>8} {:>15} {compared:>8}\n", "ns per packet", "median", "10-90 %");
@@ -130,10 +131,10 @@ impl Outcome {
         text
     }
 
-    /// JSON for programs.
+    /// Formats the results as JSON.
     ///
     /// # Errors
-    /// Never in practice; serialising may fail in principle.
+    /// Returns an error if serialisation fails, which does not happen in practice.
     pub fn json(&self) -> Result<String> {
         let figures: Vec<_> = self
             .figures
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn each_promise_can_be_broken() {
+    fn each_target_can_fail() {
         assert!(outcome(135.0, 226.0, 141.0).held());
         assert!(!outcome(136.0, 500.0, 136.0).held(), "dearer than 1.35 times the bare drop");
         assert!(!outcome(135.0, 220.0, 135.0).held(), "dearer than 0.6 of xt_cluster");
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ratio_pairs_the_rounds() {
+    fn ratio_is_computed_per_round() {
         let slow_while = figure("a", &[120.0, 240.0, 120.0]);
         assert_eq!(ratio(&slow_while, &figure("b", &[100.0, 200.0, 100.0])), 1.2);
     }

@@ -1,7 +1,8 @@
-//! onemac's XDP program beside one that only drops.
+//! Compares onemac's XDP program with one that drops every frame.
 //!
-//! A tap device runs a program in its driver for each frame that is written to it, but each frame costs a system call too.
-//! Where the kernel allows live frames, these are measured as well, without a promise: they meet no driver at all.
+//! A tap device runs the program in its driver for each frame written to it, but each frame also costs a system call.
+//! If the kernel allows live frames, they are measured too. No target applies to them, because they bypass the driver
+//! entirely.
 
 use std::fs::File;
 use std::io::Write;
@@ -21,22 +22,22 @@ use crate::lab::{self, CLUSTER_MAC, Lab, VIP4, VIP6};
 use crate::measure::{Effort, Figure, cpu_ns, in_turns};
 use crate::report::{Promise, ratio};
 
-/// Limit on the cost, as a multiple of the program that only drops.
+/// Maximum cost, as a multiple of the drop-only program.
 const MOST_OF_BARE: f64 = 1.6;
 const TAP: &str = "tap0";
 
-/// Way in which frames come to a program.
+/// How frames are delivered to a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
     Tap,
-    /// `BPF_PROG_RUN`, with the frame of one client.
+    /// Through `BPF_PROG_RUN`, using a single client's frame.
     Live,
 }
 
-/// Measures both programs in turn, by each way that the kernel allows.
+/// Measures both programs in turn, using each injection method that the kernel allows.
 ///
 /// # Errors
-/// If a program is refused, or onemac's lets a frame pass.
+/// Returns an error if the kernel rejects a program, or if onemac's program lets a frame pass.
 pub fn measure(lab: &Lab, effort: Effort) -> Result<(Vec<Figure>, Vec<Promise>)> {
     let wanted = contender::wanted(vec![Service::everything("default", true).owning((0..SLICES).step_by(4))]);
     let (mut maps, ours) = Reject::load()?;
@@ -88,14 +89,14 @@ pub fn measure(lab: &Lab, effort: Effort) -> Result<(Vec<Figure>, Vec<Promise>)>
     Ok((figures, promises))
 }
 
-/// Frames of clients of other hosts.
+/// Builds frames from clients that belong to other hosts.
 fn rejected(wanted: &Wanted, vip: IpAddr, effort: Effort) -> Vec<Vec<u8>> {
     let slice = |client| Affinity::Client.slice_of(client, None, wanted.slices, wanted.seed);
     let clients = (0..).map(|number| client(vip, number)).filter(|it| wanted.services[0].rejects(slice(*it)));
     clients.take(CLIENTS).map(|client| frame(CLUSTER_MAC, client, vip, effort.transport)).collect()
 }
 
-/// A tap device in the caller's network namespace, which goes with this.
+/// A tap device in the caller's network namespace. It is removed on drop.
 struct Tap {
     file: File,
     index: u32,
@@ -103,14 +104,14 @@ struct Tap {
 
 impl Tap {
     fn open() -> Result<Tap> {
-        // The driver runs the program itself only for a writer that does not wait.
+        // The driver runs the XDP program itself only for non-blocking writers.
         let file = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun");
         let file = file.context("opening /dev/net/tun")?;
-        // `struct ifreq`: the name in 16 bytes, then the flags.
+        // `struct ifreq` consists of a 16-byte name followed by the flags.
         let mut request = [0; 40];
         request[..TAP.len()].copy_from_slice(TAP.as_bytes());
         request[16..18].copy_from_slice(&((libc::IFF_TAP | libc::IFF_NO_PI) as u16).to_ne_bytes());
-        // SAFETY: the file is open, and the request is as long as the kernel reads and writes it.
+        // SAFETY: The file is open, and the request buffer is as large as the struct that the kernel reads and writes.
         let made = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr()) };
         nix::errno::Errno::result(made).context("making a tap device")?;
         lab::run("ip", &["link", "set", TAP, "addrgenmode", "none", "up"])?;
