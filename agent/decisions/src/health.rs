@@ -1,7 +1,8 @@
-//! The health of this host's services: results of checks become inputs for the core.
+//! Tracks the health of this host's services and turns health check results into inputs for the core.
 //!
-//! A service with a check counts as unhealthy until its first results, so that a host serves no untried service. After a reload it
-//! counts as healthy until its check fails: it is served already. A director is healthy if it can forward too.
+//! A service with a health check is considered unhealthy until its first results arrive, so that a host never serves an
+//! untested service. After a reload the service is already being served, so it is considered healthy until its check
+//! fails. A director must also be able to forward traffic in order to be healthy.
 
 mod returning;
 
@@ -14,30 +15,32 @@ use onemac_core::time::Time;
 
 use self::returning::Returning;
 
-/// Reason for which a service, or a real server of one, is unhealthy before its first results.
+/// Reason reported for a service or real server that is unhealthy because its check has not produced a result yet.
 pub const UNTRIED: &str = "its check has no result yet";
 
-/// Reason for which a service counts as unhealthy although it answers again: it has failed too often of late.
+/// Reason reported for a service that responds again but is held down because it has failed too often recently.
 pub const HELD_OUT: &str = "it answers again, but fails often: held out for a while";
 
-/// Reason for which a healthy service counts as unhealthy for a while: a preferred host has just returned.
+/// Reason reported for a healthy service that is temporarily treated as unhealthy because its preferred host has only
+/// just come back.
 pub const RETURNS: &str = "it is well, and waits for `preempt_delay`";
 
-/// Whether a service's own check is about this host. Beside the check of real servers only a command is: it tells
-/// whether the director is healthy.
+/// Returns whether the service's own health check applies to this host. If the service has real servers, this is only
+/// the case for an `exec` check that is configured in addition to their check. It then determines the director's
+/// health.
 pub fn is_about_host(service: &Service) -> bool {
     let is_command = service.check.as_ref().is_some_and(|check| matches!(check.kind, CheckKind::Exec { .. }));
     service.backends.as_ref().is_none_or(|backends| backends.check.is_some() && is_command)
 }
 
-/// Service with a check.
+/// State of a service that has a health check.
 struct Checked {
     health: Health,
     /// Last error of the health check.
     why: String,
-    /// Whether the core knows the service as held out, instead of its last error.
+    /// Whether the reason last reported to the core is the hold-down rather than the last error.
     held_out: bool,
-    /// Whether the core may have the error of a former check, or of a former agent.
+    /// Whether the core may still have an error from a previous check or a previous agent.
     outdated: bool,
 }
 
@@ -45,14 +48,15 @@ struct Checked {
 #[derive(Default)]
 pub struct Healths {
     checked: BTreeMap<String, Checked>,
-    /// Services with real servers, each with the reason why this host cannot forward it, if there is one.
+    /// Services with real servers, each mapped to the reason why this host cannot forward it, if any.
     forwarded: BTreeMap<String, Option<String>>,
-    /// Services that wait before this host takes them over again.
+    /// Services that are subject to a delay before this host takes them back.
     returning: Returning,
 }
 
 impl Healths {
-    /// Follows the services with real servers. `ill` is as for [`Self::follow_checks`]. Returns inputs for the core.
+    /// Updates the set of services with real servers and returns the resulting inputs for the core. `ill` has the same
+    /// meaning as in [`Self::follow_checks`].
     pub(crate) fn follow_forwarded(
         &mut self,
         definition: &Definition,
@@ -71,15 +75,18 @@ impl Healths {
         inputs
     }
 
-    /// Notes why this host cannot forward a service, or that it can. Returns an input for the core, if it needs one.
+    /// Records whether this host can forward a service and, if not, why. Returns an input for the core if that has
+    /// changed.
     pub(crate) fn forwards(&mut self, service: String, ill: Option<String>) -> Option<Input> {
-        // The report may be about a former definition.
+        // The result may refer to a previous configuration.
         let before = std::mem::replace(self.forwarded.get_mut(&service)?, ill.clone());
         (before != ill).then_some(Input::Health { service, ill })
     }
 
-    /// Follows the checks of this definition's services. `ill` has those that were unhealthy for the agent that this one
-    /// continues; none if it continues none. Returns inputs for the core.
+    /// Updates the tracked health checks to match the configuration and returns the resulting inputs for the core.
+    ///
+    /// `ill` lists the services that were unhealthy in the agent that this one resumes from. It is `None` on a fresh
+    /// start.
     pub(crate) fn follow_checks(
         &mut self,
         now: Time,
@@ -89,7 +96,7 @@ impl Healths {
         let services = definition.services.iter().filter(|service| is_about_host(service));
         let delays =
             services.clone().filter_map(|service| Some((service.name.clone(), service.preempt_delay?)));
-        // A service that waited when the last agent ended counts as ill since then.
+        // A service that was still waiting when the previous agent exited was recorded as unhealthy.
         let begins = |service: &String| ill.is_none_or(|ill| ill.contains(service));
         let (begin, ended) = self.returning.follow(delays, begins, now);
         let mut before = std::mem::take(&mut self.checked);
@@ -100,7 +107,7 @@ impl Healths {
             let (health, why, held_out) = match (before.remove(&service.name), ill) {
                 (Some(checked), _) => (checked.health.continued(rules, now), checked.why, checked.held_out),
                 (None, Some(ill)) => {
-                    // No check has seen it well, so its first failure is no sign of flapping.
+                    // No check has found the service healthy yet, so its first failure does not indicate flapping.
                     let known = Health::known(rules, !ill.contains(&service.name), Time::default());
                     (known.continued(rules, now), UNTRIED.into(), false)
                 }
@@ -113,14 +120,14 @@ impl Healths {
             self.checked.insert(service.name.clone(), Checked { health, why, held_out, outdated });
         }
         inputs.extend(before.into_keys().map(is_well));
-        // Those with a check count as ill until it has a result.
+        // Services with a check are already considered unhealthy until the check produces a result.
         let unchecked = begin.iter().filter(|service| !self.checked.contains_key(*service));
         inputs.extend(unchecked.map(|service| is_ill(service, RETURNS)));
         inputs.extend(ended.into_iter().filter(|service| could_serve(&self.checked, service)).map(is_well));
         inputs
     }
 
-    /// Notes the result of a check that has ended at `at`. Returns an input for the core, if it needs one.
+    /// Records the result of a check that finished at `at`. Returns an input for the core if it needs to be updated.
     pub(crate) fn checked(&mut self, at: Time, service: String, result: Result<(), String>) -> Option<Input> {
         let checked = self.checked.get_mut(&service)?;
         let change = checked.health.checked(at, result.is_ok());
@@ -131,7 +138,7 @@ impl Healths {
             (checked.held_out, checked.outdated) = (false, false);
             return told(&service, change, &checked.why, &mut self.returning, at);
         }
-        // Otherwise the other hosts would go on showing the old error, or that the service answers.
+        // Update the reason, or the other hosts would keep showing the old error or claim that the service responds.
         let held_out = checked.health.is_held(at);
         let fails = !checked.health.is_well() && checked.health.fails();
         let turns = if checked.held_out { fails } else { held_out || (fails && checked.outdated) };
@@ -147,7 +154,7 @@ impl Healths {
         checks.chain(self.returning.due()).min()
     }
 
-    /// Notes missing results. Returns inputs for the core.
+    /// Handles overdue check results and returns the resulting inputs for the core.
     pub(crate) fn tick(&mut self, now: Time) -> Vec<Input> {
         let returning = &mut self.returning;
         let tick = |(service, checked): (&String, &mut Checked)| {
@@ -163,8 +170,10 @@ impl Healths {
         self.checked.iter_mut().filter_map(tick).collect()
     }
 
-    /// Counts `preempt_delay` from the moment at which this host serves and is reached again, and ends a wait when it is over, or
-    /// no other host could serve. Returns inputs for the core.
+    /// Runs the `preempt_delay` timers and returns the resulting inputs for the core.
+    ///
+    /// The delay starts once this host is serving and receiving VIP traffic again. It ends early if no other host can
+    /// serve the service.
     pub(crate) fn follow_returns(&mut self, now: Time, node: &Node, definition: &Definition) -> Vec<Input> {
         if self.returning.is_empty() {
             return Vec::new();
@@ -201,7 +210,7 @@ impl Healths {
         }
     }
 
-    /// Returns the reason why a service counts as unhealthy here.
+    /// Returns the reason why a service is considered unhealthy on this host.
     pub fn why(&self, service: &str) -> Option<String> {
         match self.checked.get(service).filter(|checked| !checked.health.is_well()) {
             Some(checked) if checked.held_out => Some(HELD_OUT.into()),
@@ -211,7 +220,7 @@ impl Healths {
         }
     }
 
-    /// Returns the time before which a service that flaps, or has just returned, does not count as healthy.
+    /// Returns the earliest time at which a flapping or recently recovered service can be considered healthy.
     pub fn held_until(&self, service: &str) -> Option<Time> {
         let ill = self.checked.get(service).filter(|checked| !checked.health.is_well());
         ill.map_or(self.returning.until(service), |checked| checked.health.held_until())
@@ -230,7 +239,7 @@ fn is_well(service: String) -> Input {
     Input::Health { service, ill: None }
 }
 
-/// As far as its check goes, if it has one.
+/// Returns whether the service passes its health check or has none.
 fn could_serve(checked: &BTreeMap<String, Checked>, service: &str) -> bool {
     checked.get(service).is_none_or(|checked| checked.health.is_well())
 }
@@ -258,9 +267,10 @@ mod tests {
 
     use super::*;
 
-    /// Inputs for the core about a flapping service, second by second: one for each turn, and at last that it is healthy.
+    /// A flapping service produces one input for the core per state change, and is finally reported as healthy. One
+    /// check result arrives per second.
     #[test]
-    fn a_service_that_is_held_out_is_said_to_answer_again_and_one_failure_later_is_no_news() {
+    fn flapping_service_is_reported_once_per_state_change() {
         let rules = Rules { interval: Duration::from_secs(1), fall: 2, rise: 2 };
         let health = Health::new(rules, Time::default());
         let checked = Checked { health, why: UNTRIED.into(), held_out: false, outdated: false };
@@ -282,7 +292,7 @@ mod tests {
             .collect()
         };
         assert_eq!(tell("+--"), ["well", "refused"]);
-        // The first pause lasts four seconds, the second one eight.
+        // The first hold-down lasts four seconds, and the second one eight.
         assert_eq!(tell("++-+"), [HELD_OUT]);
         assert_eq!(tell("+"), ["well"]);
         assert_eq!(tell("--"), ["refused"]);
@@ -292,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_that_goes_on_failing_after_a_reload_tells_its_new_error_once() {
+    fn failing_check_reports_new_error_once_after_reload() {
         let text = "{ cluster: c, secret_file: s, vips: [192.0.2.53],
             hosts: [{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }],
             services: [{ name: web, ports: [80], check: { type: tcp, fall: 2 } }] }";

@@ -1,8 +1,10 @@
-//! All that an agent decides, pure: time, bytes, commands and results come in; messages and actions go out.
+//! The agent's decision logic, free of I/O. It takes the time, received bytes, commands and results as input, and
+//! produces messages and actions.
 //!
-//! [`agent::Agent`] composes the core (`onemac-core`: who owns what) with [`frames`] and the [`exchange`] of messages between hosts,
-//! an operator's [`commands`], the [`definitions`] the [`health`] of services and the [`reachability`] of the router. The program and the simulator drive it in the same
-//! way: tell it what happened, [`agent::Agent::poll`] until nothing is left to do, then sleep until the next deadline.
+//! [`agent::Agent`] combines the core (`onemac-core`, which decides slice ownership) with [`frames`], the [`exchange`]
+//! of messages between hosts, operator [`commands`], configuration handling ([`definitions`]), the [`health`] of
+//! services and the [`reachability`] of the router. The binary and the simulator drive it in the same way: pass in the
+//! events, call [`agent::Agent::poll`] until there is nothing left to do, then sleep until the next deadline.
 #![forbid(unsafe_code)]
 
 pub mod agent;

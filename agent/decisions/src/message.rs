@@ -1,38 +1,40 @@
-//! Messages between hosts: their size, and the header that all versions read.
+//! Size limits for messages between hosts, and the header that every protocol version can parse.
 
 use onemac_core::node::Input;
 use onemac_core::report::{Heard, Part, Stamp};
 
-/// The protocol in which messages between hosts are written: every host of a cluster must read it, and hosts of two such versions
-/// never serve side by side. Hosts of this protocol skip the additions of later ones, up to [`onemac_core::report::SPEAKS`]
-/// ([`onemac_core::report::More`]), so they serve beside each other.
+/// Version of the protocol between hosts. Every host in a cluster must be able to read it, and hosts with different
+/// versions never serve at the same time.
+///
+/// Hosts with this version skip extensions that were added later, up to [`onemac_core::report::SPEAKS`] (see
+/// [`onemac_core::report::More`]), so they can serve alongside each other.
 pub const VERSION: u8 = 7;
 
-/// Size of the largest body, in bytes: more than the largest report of the largest definition, which lists the relayed slices of
-/// 64 services for each of 255 hosts, by long names.
+/// Maximum size of a message body, in bytes. This exceeds the largest report for the largest possible configuration,
+/// which lists the relayed slices of 64 services for each of 255 hosts, all with long names.
 pub const BODY_MAX: usize = 5 << 18;
 
-/// Length of the authentication before each datagram, in bytes.
+/// Length of the authentication header that precedes each datagram, in bytes.
 pub const AUTHENTICATION: usize = 41;
 
-/// Size of the largest content of a frame or a datagram, in bytes: an MTU of 1280, which IPv6 asks of every link (RFC 8200, 5),
-/// less the headers of IPv6 and UDP, and ours.
+/// Maximum payload of a frame or datagram, in bytes. This is the minimum IPv6 MTU of 1280 (RFC 8200, section 5) minus
+/// the IPv6, UDP and authentication headers.
 pub const CONTENT_MAX: usize = 1280 - 40 - 8 - AUTHENTICATION;
 
-/// Content of a message for the core.
+/// A decoded message to be passed to the core.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
     /// A report.
     Report(Heard),
-    /// A report in another version, of which only the header is readable.
+    /// A report in a different protocol version, of which only the header can be parsed.
     OtherVersion {
         /// Sender of the report.
         host: String,
-        /// Incarnation and number of the report.
+        /// Incarnation and sequence number of the report.
         stamp: Stamp,
-        /// Part that the sender takes.
+        /// The sender's role in the cluster.
         part: Part,
-        /// Whether its version is later than ours.
+        /// Whether the sender's version is newer than ours.
         newer: bool,
     },
 }
@@ -46,7 +48,7 @@ impl Message {
         }
     }
 
-    /// Converts the message into an input of the core.
+    /// Converts the message into an input for the core.
     pub fn into_input(self) -> Input {
         match self {
             Message::Report(heard) => Input::Heard(vec![heard]),
@@ -57,26 +59,29 @@ impl Message {
     }
 }
 
-/// Length of the header before the name, in bytes, in all versions: the version, the part that the host takes (0 none, 1 is about
-/// to serve, 2 serves; [`Part`]), its incarnation and the number of the report (8 bytes each, little-endian), the length of its
-/// name.
+/// Length of the fixed part of the header, which precedes the host name, in bytes. It is the same in all versions and
+/// contains:
+/// - the version
+/// - the host's role ([`Part`]): 0 for none, 1 for about to serve, 2 for serving
+/// - the host's incarnation and the report's sequence number (8 bytes each, little-endian)
+/// - the length of the host name
 const HEADER: usize = 19;
 
-/// Beginning of every message, readable in all versions.
+/// Header at the start of every message, which all protocol versions can parse.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header<'a> {
-    /// Version of the protocol.
+    /// Protocol version.
     pub version: u8,
-    /// Part that the host takes.
+    /// The host's role in the cluster.
     pub part: Part,
-    /// Incarnation of the host, and number of the report.
+    /// The host's incarnation and the report's sequence number.
     pub stamp: Stamp,
-    /// Name of the host that made the report.
+    /// Name of the host that created the report.
     pub host: &'a str,
 }
 
 impl<'a> Header<'a> {
-    /// Returns the header as bytes.
+    /// Encodes the header.
     pub fn write(&self) -> Vec<u8> {
         let part = match self.part {
             Part::None => 0,
@@ -86,14 +91,14 @@ impl<'a> Header<'a> {
         let mut bytes = vec![self.version, part];
         bytes.extend_from_slice(&self.stamp.incarnation.to_le_bytes());
         bytes.extend_from_slice(&self.stamp.seq.to_le_bytes());
-        // No definition has a name of more than 63 characters.
+        // The configuration limits host names to 63 characters.
         let name = &self.host.as_bytes()[..self.host.len().min(255)];
         bytes.push(name.len() as u8);
         bytes.extend_from_slice(name);
         bytes
     }
 
-    /// Reads a header; returns the bytes after it too.
+    /// Parses a header and returns it together with the remaining bytes.
     pub fn read(bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
         let (header, rest) = bytes.split_first_chunk::<HEADER>()?;
         let (host, rest) = rest.split_at_checked(header[HEADER - 1].into())?;
@@ -102,7 +107,7 @@ impl<'a> Header<'a> {
         let part = match header[1] {
             0 => Part::None,
             1 => Part::Candidate,
-            // An unknown part is safest treated as serving.
+            // It is safest to assume that a host with an unknown role is serving.
             _ => Part::Serves,
         };
         let header = Header { version: header[0], part, stamp, host: std::str::from_utf8(host).ok()? };

@@ -1,5 +1,7 @@
-//! An operator's decisions for this host: its weight, and its drained services. They are kept until the machine boots, so that a
-//! host that was taken out for a repair stays out when its agent starts anew.
+//! Operator overrides for this host: its weight and its drained services.
+//!
+//! They persist until the machine reboots, so that a host that was taken out of service for maintenance stays out when
+//! its agent restarts.
 
 use std::collections::BTreeSet;
 
@@ -9,22 +11,23 @@ use serde::{Deserialize, Serialize};
 use crate::definitions::Definitions;
 use crate::for_core::{check_service, services};
 
-/// The decisions.
+/// The overrides that an operator has set for this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decided {
-    /// Cluster and host of the decisions.
+    /// Names of the cluster and host that the overrides apply to.
     of: (String, String),
     /// Services that are drained on this host.
     drained: BTreeSet<String>,
-    /// Whether all services were drained: one that a later definition adds is then drained too.
+    /// Whether all services were drained. If so, services that a later configuration adds are drained too.
     #[serde(default)]
     all: bool,
-    /// Weight by the operator, and weight in the definition at that time: a changed definition overrides the decision.
+    /// The weight set by the operator, and the configured weight at that time. Changing the configured weight cancels
+    /// the override.
     weight: Option<(u8, u8)>,
 }
 
 impl Decided {
-    /// Returns the decisions that hold now.
+    /// Returns the overrides that are currently in effect.
     pub(crate) fn present(node: &Node, definitions: &Definitions) -> Self {
         let (me, defined) = (node.as_member(), definitions.me.weight);
         let weight = (me.weight != defined).then_some((me.weight, defined));
@@ -32,7 +35,7 @@ impl Decided {
         Decided { of: of(definitions), drained: me.drained, all, weight }
     }
 
-    /// Returns the decisions as inputs for a core that begins anew.
+    /// Converts the overrides into inputs for a freshly started core.
     pub(crate) fn inputs(self, definitions: &Definitions) -> Vec<Input> {
         if self.of != of(definitions) {
             return Vec::new();

@@ -1,10 +1,13 @@
-//! Probes the router, or a neighbour on a network without one, to learn whether this host's own network path works.
+//! Probes the router, or a neighbour if the network has no router, to find out whether this host's own network path
+//! works.
 //!
-//! A host whose peers stop acknowledging it cannot tell from their silence who has failed. If a machine outside the cluster still
-//! replies, the fault is not its own. Probes are ARP requests and neighbour solicitations from the host's own address, because every
-//! machine must answer those. One goes out each second; a short burst follows when a result is needed quickly.
+//! When its peers stop acknowledging it, a host cannot tell from their silence alone which side has failed. If a
+//! machine outside the cluster still replies, the fault is not local. Probes are ARP requests and neighbour
+//! solicitations from the host's own address, because every machine must reply to those. One probe is sent per second,
+//! plus a short burst when a result is needed quickly.
 //!
-//! This file schedules the probes. `target` keeps the statistics of one machine, and `self_check` draws the conclusion.
+//! This module schedules the probes. `target` keeps the statistics for each probed machine, and `self_check` evaluates
+//! the results.
 
 mod self_check;
 mod target;
@@ -21,14 +24,14 @@ pub use self::self_check::{LOSSY_PATIENCE, Traffic, Unresponsive};
 use self::self_check::{SelfCheck, Witness};
 use self::target::Target;
 
-/// Interval of the regular probes to all routers together.
+/// Interval between regular probes, shared across all routers.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which a regular probe counts as lost.
 const TIMEOUT: Duration = Duration::from_millis(400);
-/// Number of probes in a burst, and number of replies with which it passes.
+/// Number of probes in a burst, and number of replies required for it to pass.
 const BURST: u32 = 4;
 const PASS: u32 = 3;
-/// Length of a burst that is not for the self-check.
+/// Duration of a burst that is not part of a self-check.
 const BURST_LENGTH: Duration = Duration::from_millis(200);
 /// Token bucket for all probes: one token every 800 ms, and at most 40.
 const TOKEN: Duration = Duration::from_millis(800);
@@ -47,11 +50,11 @@ pub struct Probe {
 #[derive(Debug)]
 struct Burst {
     target: IpAddr,
-    /// Whether the self-check waits for the result.
+    /// Whether the self-check is waiting for the result.
     for_self_check: bool,
     sent: u32,
     replies: u32,
-    /// Time of the next probe, or of the result.
+    /// When the next probe is due or, after the last one, when the burst is evaluated.
     next: Time,
 }
 
@@ -64,7 +67,7 @@ pub struct Reachability {
     targets: BTreeMap<IpAddr, Target>,
     next_round: Time,
     rounds: usize,
-    /// Index of the neighbour that is probed. It advances when that one does not reply.
+    /// Index of the neighbour being probed. It advances when that neighbour does not reply.
     neighbour: usize,
     burst: Option<Burst>,
     /// When the token bucket will be full again.
@@ -73,7 +76,7 @@ pub struct Reachability {
 }
 
 impl Reachability {
-    /// Creates the state without any target.
+    /// Creates a prober with no targets.
     pub fn new(timing: Timing) -> Self {
         Reachability {
             timing,
@@ -113,7 +116,7 @@ impl Reachability {
         !self.routers().any(|(_, router)| router.is_promising())
     }
 
-    /// Takes a reply that was addressed to this host.
+    /// Handles a reply that was addressed to this host.
     pub fn reply(&mut self, now: Time, address: IpAddr, mac: [u8; 6]) {
         let Some(target) = self.targets.get_mut(&address) else { return };
         target.mac = Some(mac);
@@ -126,12 +129,13 @@ impl Reachability {
         self.self_check.iter_mut().for_each(|check| check.replied(address, is_regular));
     }
 
-    /// Whether [`Self::observe`] should be told of clients' frames. Capturing them costs CPU time, so this is rarely true.
+    /// Whether client frames should be passed to [`Self::observe`]. Capturing them costs CPU time, so this is rarely
+    /// true.
     pub fn wants_traffic(&self) -> bool {
         self.self_check.as_ref().is_some_and(SelfCheck::wants_traffic)
     }
 
-    /// Takes a frame that says something about this host's network path.
+    /// Handles a received frame that provides evidence about this host's network path.
     pub fn observe(&mut self, traffic: Traffic) {
         let Some(check) = &mut self.self_check else { return };
         let is_from_target = match traffic {
@@ -142,7 +146,7 @@ impl Reachability {
         check.observe(traffic, is_from_target);
     }
 
-    /// Whether a self-check is under way. It needs a poll after every step of the agent.
+    /// Whether a self-check is in progress. If so, it must be polled after every step of the agent.
     pub fn is_checking(&self) -> bool {
         self.self_check.is_some()
     }
@@ -177,7 +181,7 @@ impl Reachability {
         self.self_check.as_ref()?.verdict(now, &self.timing)
     }
 
-    /// Whether the self-check has failed, even if this host serves because no better one does.
+    /// Whether the self-check has failed, even if this host is still serving because no healthier host is.
     pub(crate) fn has_failed(&self) -> bool {
         self.self_check.as_ref().is_some_and(SelfCheck::has_failed)
     }
@@ -188,7 +192,7 @@ impl Reachability {
         known.map(|(address, router)| (address, router.is_reliable()))
     }
 
-    /// Notes which routers reply to another host.
+    /// Records which routers reply to another host.
     pub(crate) fn compare(&mut self, now: Time, replies_to_peer: impl Fn(IpAddr) -> bool) {
         for (address, target) in &mut self.targets {
             let since = &mut target.replies_to_peer_since;
@@ -216,7 +220,7 @@ impl Reachability {
             self.self_check.take_if(|check| check.suspend(now, &self.timing));
             return;
         };
-        // A fault of this host silences the peers and the targets at the same moment.
+        // A local fault makes the peers and the targets go silent at the same moment.
         let onset = peers.last_heard.unwrap_or(now);
         let neighbour = self.current_neighbour();
         let witnesses = self.targets.iter().map(|(address, target)| {
@@ -232,7 +236,7 @@ impl Reachability {
         self.self_check.get_or_insert_default().follow(now, peers, best, &self.timing);
     }
 
-    /// Counts the regular probes that have timed out.
+    /// Records the regular probes that have timed out.
     fn expire(&mut self, now: Time) {
         let neighbour = self.current_neighbour();
         for (address, target) in &mut self.targets {
@@ -262,7 +266,7 @@ impl Reachability {
         }
     }
 
-    /// Evaluates a burst that is over. One for the self-check ends as soon as it has passed.
+    /// Evaluates a burst that has finished. A self-check burst finishes early as soon as it has passed.
     fn finish_burst(&mut self, now: Time) {
         let is_over = |burst: &mut Burst| {
             burst.sent == BURST && now >= burst.next || burst.for_self_check && burst.replies >= PASS
@@ -272,7 +276,7 @@ impl Reachability {
         if let Some(check) = self.self_check.as_mut().filter(|_| burst.for_self_check) {
             check.finished(has_passed);
         }
-        // A router may be too slow for the self-check of a short lease, and still lose nothing.
+        // With a short lease, a router may be too slow for the self-check without actually losing any probes.
         let was_patient = self.length(&burst) >= BURST_LENGTH / 2;
         let probes = if has_passed { burst.replies.min(burst.sent) } else { BURST * u32::from(was_patient) };
         if probes > 0 {
@@ -293,7 +297,8 @@ impl Reachability {
         Some(burst.target)
     }
 
-    /// A self-check's burst is short enough that a faulty host reports its fault before its peers' leases expire.
+    /// Returns the duration of a burst. A self-check burst is short enough for a faulty host to report its fault before
+    /// its peers' leases expire.
     fn length(&self, burst: &Burst) -> Duration {
         let Timing { heartbeat, lease } = self.timing;
         match burst.for_self_check {
@@ -309,7 +314,7 @@ impl Reachability {
         }
         self.next_round = now + INTERVAL;
         if self.wanted_burst().is_some_and(|(_, for_self_check)| for_self_check) {
-            // It is waiting for tokens.
+            // The self-check burst is waiting for tokens.
             return Vec::new();
         }
         let router = self.routers.get(self.rounds % self.routers.len().max(1)).copied();

@@ -1,13 +1,13 @@
-//! Reasons why an agent does not do what its operator asks.
+//! Errors with which an agent rejects an operator's request.
 
 use std::fmt;
 
-/// Sentence with the reason and the way out.
+/// A rejected request, with a message that gives the reason and how to resolve it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The state of the cluster forbids it.
+    /// The request is not allowed in the cluster's current state.
     Failed(String),
-    /// The command or the file is wrong.
+    /// The command or the file is invalid.
     Usage(String),
 }
 
@@ -18,5 +18,5 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Outcome of a request: a sentence for the operator.
+/// Result of a request, with a message for the operator.
 pub type Said = Result<String, Refusal>;

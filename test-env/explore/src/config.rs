@@ -1,4 +1,4 @@
-//! The choices of an exploration, and what it may find.
+//! Parameters of an exploration, and the invariant violations that it can report.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,44 +10,45 @@ use onemac_core::view::{Cluster, DefinitionId};
 
 use crate::step::Kind;
 
-/// The one service.
+/// Name of the only service in the model.
 pub const SERVICE: &str = "dns";
 
-/// The choices of an exploration.
+/// Parameters of an exploration.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The protocol's timing.
+    /// Protocol timing.
     pub timing: Timing,
-    /// Behaviour of a part of the cluster that has lost the rest.
+    /// How hosts behave when a network partition separates them from the rest of the cluster.
     pub partition: Partition,
-    /// Rule of the protocol that is left out.
+    /// Protocol rule to disable, if any.
     pub mutation: Option<Mutation>,
-    /// Limit on faults.
+    /// Maximum number of faults.
     pub faults: u8,
-    /// Kinds of faults.
+    /// Kinds of fault that may be injected.
     pub kinds: Vec<Kind>,
-    /// Whether each kind happens once at most.
+    /// Whether each kind of fault may occur at most once.
     pub once: bool,
-    /// Whether the operator gives admin commands.
+    /// Whether the operator issues admin commands.
     pub commands: bool,
-    /// Longest delay of a report or of a kernel's change, in ticks.
+    /// Maximum delay of a report or a kernel update, in ticks.
     pub slow: u64,
 }
 
 impl Config {
-    /// The length of a tick: half a heartbeat, in nanoseconds.
+    /// Returns the length of a tick, which is half a heartbeat, in nanoseconds.
     pub fn tick_ns(&self) -> u64 {
         self.timing.heartbeat.as_nanos() as u64 / 2
     }
 
-    /// Ticks after the last fault within which every slice has its owner again: four expiries and six heartbeats
-    /// (docs/protocol.md), and the ten seconds for which a host that was in trouble stays aside.
+    /// Returns the number of ticks after the last fault within which every slice must have an owner again. This is four
+    /// expiry periods and six heartbeats (see docs/protocol.md), plus the ten seconds for which a host is held down
+    /// after a fault.
     pub fn bound(&self) -> u8 {
         let bound = self.timing.expiry() * 4 + self.timing.heartbeat * 6 + Duration::from_secs(10);
         (bound.as_nanos() as u64).div_ceil(self.tick_ns()) as u8
     }
 
-    /// Cluster definition that both hosts share.
+    /// Returns the cluster configuration that both hosts share.
     pub fn cluster(&self) -> Cluster {
         Cluster {
             name: "explore".into(),
@@ -59,10 +60,10 @@ impl Config {
     }
 }
 
-/// A promise that was broken.
+/// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Name of the promise.
+    /// Name of the violated invariant.
     pub promise: &'static str,
     /// Description of the violation.
     pub text: String,

@@ -1,8 +1,9 @@
-//! Names states, so that none is explored twice.
+//! Computes state fingerprints, so that no state is explored twice.
 //!
-//! Two states that differ only by when they are go on alike: so instants are written relative to the present. What no
-//! decision depends on any more is left out. Everything else that a node holds is written, by the names of its fields: a
-//! field that the core gets is part of the name at once, and at worst the search does not end.
+//! Two states that differ only in absolute time behave identically, so timestamps are serialised relative to the
+//! current time. Data that can no longer affect a decision is omitted. Everything else in a node is included, and
+//! fields are only excluded by name. A new field in the core therefore becomes part of the fingerprint automatically,
+//! and at worst the search fails to terminate.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -14,38 +15,40 @@ use serde::ser::{self, Serialize};
 use crate::config::Config;
 use crate::host::Host;
 
-/// Whether a field is left out of every state's name: it is constant during a run, or other fields imply it.
+/// Returns whether a field is omitted from all fingerprints, because it is constant during a run or implied by other
+/// fields.
 fn is_constant(of: &str, field: &str) -> bool {
     match field {
         "cluster" | "timing" | "partition" | "definition" | "me" | "mac" => true,
-        // Connections of a service that no host follows: see [`Host`].
+        // No host tracks connections for the service. See [`Host`].
         "connections" | "orphans" | "orphaned" | "orphaned_until" => true,
-        // Sequence numbers are reserved ten thousand at a time.
+        // Sequence numbers are reserved in blocks of ten thousand.
         "seq_limit" => true,
-        // Only the latest requested change counts, so its number makes no difference.
+        // Only the most recently requested change matters, so its ID is irrelevant.
         "change_id" | "id" => of != "View",
-        // Reports that may still go out before the next heartbeat (sixteen, never reached here), and connections left (none is
-        // followed).
+        // This is either the number of reports that may still be sent before the next heartbeat (the limit of sixteen
+        // is never reached here) or the number of remaining connections (none are tracked).
         "left" => true,
         "peers" => of == "Outbox",
-        // Shown to operators only.
+        // This is only displayed to operators.
         "hold" => true,
         _ => false,
     }
 }
 
-/// Serialises a value and hashes it to a name.
+/// Serialises a value and hashes it into a fingerprint.
 pub struct Writer {
     out: Vec<u8>,
     now: u64,
     partition: Partition,
-    /// Instants further from now than this, in nanoseconds, count as equally far.
+    /// Timestamps are clamped to this distance from the current time, in nanoseconds.
     far: i64,
-    /// Values of `far`: for some fields by name, and for all others.
+    /// Values for `far`: overrides for specific fields by name, and the default for all other fields.
     far_away: ([(&'static str, i64); 5], i64),
-    /// Whether a node is being written: its reports then go without `heard` and `stamp`.
+    /// Whether a node is being serialised, in which case `heard` and `stamp` are omitted from its reports.
     in_node: bool,
-    /// Whether every path counts. A search for one that breaks a promise may leave out how long a host has been sound.
+    /// Whether the search must cover every path. A search that only has to find one violation may ignore how long a
+    /// host has been free of faults.
     complete: bool,
 }
 
@@ -64,7 +67,7 @@ impl Writer {
         }
     }
 
-    /// Names a host.
+    /// Returns the fingerprint of a host.
     pub fn host(&mut self, host: &Host, config: &Config) -> u128 {
         self.now = host.now(config).0;
         let flags = [host.who > 0, host.knows_kernel, host.paused, host.node.is_some()];
@@ -72,14 +75,14 @@ impl Writer {
         self.out.extend([host.kernel.queue.len() as u8, host.answers.len() as u8]);
         self.out.extend(host.answers.iter().flat_map(|&(id, ok)| [u8::from(id == 0), u8::from(ok)]));
         self.write(&host.kernel.holds);
-        // All leases that have run out are alike.
+        // All expired leases are equivalent.
         self.write(&host.kernel.lease_until.max(Time(self.now - 1)));
         for (at, work) in &host.kernel.queue {
             self.out.push((host.tick - at).min(config.slow) as u8);
             self.write(work);
         }
-        // A node that wakes moves its instants on by the time it slept. All sleeps longer than a lease are alike: the node's
-        // lease has run out and it begins anew, or it had none.
+        // When a node wakes up, it shifts its timestamps by the time it slept. All sleeps longer than a lease are
+        // equivalent: either the node's lease has expired and it starts over, or it had no lease.
         let slept = (host.tick - host.stirred) * config.tick_ns();
         let most = (config.timing.lease + config.timing.heartbeat).as_nanos() as u64;
         self.out.extend(slept.min(most).to_le_bytes());
@@ -91,7 +94,7 @@ impl Writer {
         self.name()
     }
 
-    /// Names anything else.
+    /// Returns the fingerprint of any other value.
     pub fn value(&mut self, value: &impl Serialize) -> u128 {
         self.write(value);
         self.name()
@@ -108,9 +111,9 @@ impl Writer {
     }
 
     fn field<T: ?Sized + Serialize>(&mut self, of: &str, name: &str, value: &T) -> Result<(), Never> {
-        // Only majorities depend on how long a peer has answered.
+        // Only the majority policy depends on how long a peer has been responding.
         let unused = name == "constant_since" && self.partition == Partition::Serve;
-        // A report's `heard` was evaluated on arrival, and its stamp is written beside it.
+        // A report's `heard` field was evaluated on arrival, and its stamp is serialised separately.
         let store = self.in_node && of == "Report" && (name == "heard" || name == "stamp");
         let spared = !self.complete && name == "soundness";
         if is_constant(of, name) || unused || store || spared {
@@ -124,36 +127,36 @@ impl Writer {
     }
 }
 
-/// Distances from a node's last step beyond which no rule tells two instants apart.
+/// Returns the distances from a node's last step beyond which no protocol rule distinguishes between two timestamps.
 fn far_away(timing: &Timing) -> ([(&'static str, i64); 5], i64) {
     let (heartbeat, expiry, silence) = (timing.heartbeat, timing.expiry(), timing.silence());
-    // A host that is heard again has half a heartbeat to speak, and counts until it has been silent for `silence`. After that the
-    // time of its return does not matter.
+    // A host that is heard from again has half a heartbeat to send a report, and is counted until it has been silent
+    // for `silence`. After that, it no longer matters when it came back.
     let back = silence + heartbeat / 2;
     let ns = |far: Duration| far.as_nanos() as i64;
     let some = [
-        // A host that has been silent for an expiry is gone.
+        // A host that has been silent for the expiry period is down.
         ("heard", ns(expiry)),
-        // A host that receives no frame for this time is deaf.
+        // A host that receives no frames for this long is isolated.
         ("ears", ns(silence)),
         ("back", ns(back)),
-        // Only hosts of other versions depend on this instant.
+        // This timestamp only matters for hosts with a different protocol version.
         ("candidate_since", 0),
-        // Whether a host came back an expiry and two heartbeats after its answer.
+        // This is used to check whether a host came back an expiry period and two heartbeats after its reply.
         ("basis", ns(expiry + heartbeat * 2 + back)),
     ];
-    // No rule looks further back or ahead than two expiries.
+    // No rule looks more than two expiry periods into the past or the future.
     (some, ns(expiry * 2 + timing.lease))
 }
 
-/// Name of a text: the first 128 bits of its BLAKE3 hash.
+/// Returns the fingerprint of a byte string, which is the first 128 bits of its BLAKE3 hash.
 pub fn name(text: &[u8]) -> u128 {
     let mut name = [0; 16];
     name.copy_from_slice(&blake3::hash(text).as_bytes()[..16]);
     u128::from_le_bytes(name)
 }
 
-/// Error of a serialisation that cannot fail.
+/// Error type for the serialiser, which never fails.
 #[derive(Debug)]
 pub struct Never;
 

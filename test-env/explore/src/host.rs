@@ -1,5 +1,6 @@
-//! A host: an agent that comes and goes, and a kernel that stays. Its next step depends only on its own state and its input, so
-//! [`crate::store`] computes each step once.
+//! Model of a host, consisting of an agent that can crash and restart and a kernel whose state persists.
+//!
+//! A host's next step depends only on its own state and its input, so [`crate::store`] computes each step only once.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,78 +19,80 @@ use crate::step::{Who, name, other};
 /// A request to the kernel.
 #[derive(Clone, Debug, Serialize)]
 pub enum Work {
-    /// Hold exactly these slices.
+    /// Install exactly these slice states.
     Apply {
         /// Whether this is the latest request of the running agent.
         wanted: bool,
-        /// Number of the change.
+        /// ID of the change.
         id: u64,
         /// States of the slices.
         slices: Arc<SliceStates>,
-        /// End of the lease.
+        /// When the lease expires.
         lease_until: Option<Time>,
     },
-    /// Move the end of the lease to this instant.
+    /// Set the lease to expire at this time.
     Renew(Time),
 }
 
-/// Rules of a kernel, and its pending requests in order.
+/// A kernel's installed rules and its queue of pending requests.
 #[derive(Clone, Debug, Default)]
 pub struct Kernel {
     /// States of the slices.
     pub holds: Arc<SliceStates>,
-    /// End of the lease.
+    /// When the lease expires.
     pub lease_until: Time,
     /// Pending requests, each with the tick in which it was made.
     pub queue: VecDeque<(u64, Work)>,
 }
 
 impl Kernel {
-    /// Whether the lease still runs. A kernel ends a lease less than half a heartbeat late, which the margin covers: at the very
-    /// instant of the end it still accepts.
+    /// Whether the lease is still valid. A real kernel expires a lease less than half a heartbeat late, which the
+    /// safety margin covers, so the model still accepts traffic at the exact time of expiry.
     fn is_open(&self, now: Time) -> bool {
         now <= self.lease_until
     }
 
-    /// Whether the lease runs and the chosen set has the slice.
+    /// Whether the lease is valid and the set selected by `set` contains the slice.
     pub fn open(&self, now: Time, set: impl Fn(&ServiceSlices) -> SliceSet) -> bool {
         self.is_open(now) && self.holds.get(SERVICE).is_some_and(|held| !set(held).is_empty())
     }
 }
 
-/// An event at a host.
+/// An event that occurs on a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Happens {
-    /// The agent hears this report, with or without another frame.
+    /// The agent receives this report. The flag is set if another frame arrives too.
     Hear(u32, bool),
-    /// The agent's timer fires, with or without a frame before it.
+    /// The agent's timer fires. The flag is set if a frame arrives first.
     Wake(bool),
-    /// The kernel handles its oldest request: whether it carries it out, and whether it reports success.
+    /// The kernel handles its oldest request. The flags specify whether it applies the request and whether it reports
+    /// success.
     Commit(bool, bool),
-    /// The agent reads an answer that its kernel gave while the agent was stopped.
+    /// The agent reads a reply that the kernel sent while the agent was paused.
     Answer,
     /// The operator drains the host, or resumes it.
     Command(bool),
-    /// The agent is stopped.
+    /// The agent is paused.
     Pause,
-    /// The agent goes on.
+    /// The agent resumes after a pause.
     Continue,
-    /// The agent dies; its kernel finishes the pending requests, or not.
+    /// The agent crashes. The flag specifies whether the kernel still completes the pending requests.
     Crash(bool),
     /// An agent is started.
     Restart,
-    /// Reports are renumbered: see [`crate::store::Store::live`]. Half a heartbeat passes with that, or not.
+    /// Reports are renumbered (see [`crate::store::Store::live`]). If the flag is set, time also advances by half a
+    /// heartbeat.
     Pass(u32, bool),
 }
 
-/// Result of an event at a host.
+/// Output produced by an event on a host.
 #[derive(Debug, Default)]
 pub struct Made {
     /// Reports sent to the other host, in order.
     pub said: Vec<Report>,
-    /// Views that the agent computed with when it sent them.
+    /// Views that the agent was using when it sent those reports.
     pub views: Vec<View>,
-    /// An event that only a fault may cause, if there was one.
+    /// An event that should only occur as the result of a fault, if there was one.
     pub lapse: Option<String>,
     /// Log of the agent's decisions, if requested.
     pub story: Option<Vec<String>>,
@@ -106,9 +109,9 @@ impl Made {
 /// A host: its agent and its kernel.
 #[derive(Clone, Debug)]
 pub struct Host {
-    /// Number of the host.
+    /// Index of the host.
     pub who: Who,
-    /// Half heartbeats that have passed on this host.
+    /// Number of half heartbeats that have elapsed on this host.
     pub tick: u64,
     /// Tick of the agent's last step.
     pub stirred: u64,
@@ -116,21 +119,21 @@ pub struct Host {
     pub node: Option<Arc<Node>>,
     /// The kernel.
     pub kernel: Kernel,
-    /// The kernel has confirmed a change of this agent, so the agent knows its state.
+    /// Whether the kernel has confirmed a change from this agent, so that the agent knows the kernel's state.
     pub knows_kernel: bool,
-    /// The agent is stopped.
+    /// Whether the agent is paused.
     pub paused: bool,
-    /// Answers that the kernel gave while the agent was stopped: change and success.
+    /// Replies that the kernel sent while the agent was paused, as pairs of change ID and success flag.
     pub answers: VecDeque<(u64, bool)>,
-    /// While no agent runs: checkpoint of the last one, and the highest incarnation so far.
+    /// The previous agent's checkpoint and the highest incarnation so far. Only used while no agent is running.
     pub left: (Option<Box<Checkpoint>>, u64),
 }
 
-/// Start of the clock, late enough that no instant falls before its origin.
+/// Initial clock value, which is large enough that no timestamp falls before zero.
 const ORIGIN_NS: u64 = 1_000_000_000_000;
 
 impl Host {
-    /// A host that has never run.
+    /// Creates a host that has never run an agent.
     pub fn new(who: Who) -> Self {
         Host {
             who,
@@ -150,12 +153,12 @@ impl Host {
         Time(ORIGIN_NS + self.tick * config.tick_ns())
     }
 
-    /// The agent, if it runs and is not stopped.
+    /// Returns the agent if it is running and not paused.
     pub fn awake(&self) -> Option<&Node> {
         self.node.as_deref().filter(|_| !self.paused)
     }
 
-    /// Applies an event. `heard` is the report, if it is one; `story` asks for the log of decisions.
+    /// Applies an event. `heard` is the received report, if the event delivers one. `story` enables the decision log.
     pub fn happens(
         &mut self,
         config: &Config,
@@ -171,8 +174,8 @@ impl Host {
         match what {
             Happens::Hear(_, there) => {
                 let heard = heard.into_iter().map(|report| Heard::by(name(self.who), report));
-                // A frame before the report would be a step of its own, in which a heartbeat goes out that does not answer the
-                // report.
+                // Delivering the frame before the report would be a separate step, which would send a heartbeat that
+                // does not acknowledge the report.
                 self.feed(config, Input::Heard(heard.collect()), &mut made)?;
                 frame(self, &mut made, there)?;
             }
@@ -206,8 +209,8 @@ impl Host {
             Happens::Pass(_, true) => {
                 self.tick += 1;
                 if self.node.is_none() {
-                    // An agent uses the checkpoint only while the lease runs; the time of the last agent's last step no longer
-                    // matters.
+                    // A new agent only uses the checkpoint while the lease is valid. The time of the previous agent's
+                    // last step no longer matters.
                     self.stirred = self.tick;
                     if self.kernel.queue.is_empty() && self.kernel.lease_until <= self.now(config) {
                         self.left.0 = None;
@@ -230,7 +233,8 @@ impl Host {
         *incarnation = rename(name(self.who), Stamp { incarnation: *incarnation, seq: 0 }).incarnation;
     }
 
-    /// Marks the pending requests as unwanted, and voids the answers: no change has the number 0.
+    /// Marks the pending requests as superseded, and invalidates the queued replies by setting their ID to 0, which no
+    /// change uses.
     fn want_nothing(&mut self) {
         self.answers.iter_mut().for_each(|(id, _)| *id = 0);
         for (_, work) in &mut self.kernel.queue {
@@ -240,14 +244,15 @@ impl Host {
         }
     }
 
-    /// Starts an agent where none runs. Before it reads the kernel's rules, the kernel finishes all pending requests.
+    /// Starts an agent on a host that has none running. The kernel completes all pending requests before the agent
+    /// reads its rules.
     fn start(&mut self, config: &Config, made: &mut Made) -> Result<(), Violation> {
         while !self.kernel.queue.is_empty() {
             self.commit(config, true, true, made)?;
         }
         let (mut checkpoint, incarnation) = std::mem::take(&mut self.left);
         if let Some(checkpoint) = &mut checkpoint {
-            // Numbers are reserved ten thousand at a time; earlier reports have small ones.
+            // Sequence numbers are reserved in blocks of ten thousand, and earlier reports have small numbers.
             checkpoint.seq_limit = 10_000;
         }
         let start = Start {
@@ -275,7 +280,8 @@ impl Host {
         Ok(())
     }
 
-    /// Handles the kernel's oldest request: `done` says whether the kernel carries it out, `ok` what it answers.
+    /// Handles the kernel's oldest request. `done` specifies whether the kernel applies it, and `ok` whether it reports
+    /// success.
     fn commit(&mut self, config: &Config, done: bool, ok: bool, made: &mut Made) -> Result<(), Violation> {
         let Some((_, work)) = self.kernel.queue.pop_front() else { return Ok(()) };
         match work {
@@ -315,7 +321,7 @@ impl Host {
         Ok(())
     }
 
-    /// Carries out the agent's actions; returns the inputs that follow from them at once.
+    /// Carries out the agent's actions and returns the inputs that result from them immediately.
     fn obey(&mut self, config: &Config, made: &mut Made) -> Result<Vec<Input>, Violation> {
         let now = self.now(config);
         let mut learns = Vec::new();
@@ -345,7 +351,8 @@ impl Host {
                         let promise = "no lease is longer than a lease";
                         return Err(Violation { promise, text: name(self.who).into() });
                     }
-                    // A kernel that has nothing else to do renews at once; a late renewal only accepts less.
+                    // An idle kernel renews the lease immediately. A delayed renewal could only make it accept less
+                    // traffic.
                     match self.kernel.queue.is_empty() && lease_until >= self.kernel.lease_until {
                         true => {
                             self.kernel.lease_until = lease_until;
@@ -364,7 +371,7 @@ impl Host {
                         made.lapse = Some(format!("{}: {event:?}", name(self.who)));
                     }
                 }
-                // The last checkpoint is requested when the agent dies.
+                // The last checkpoint is fetched when the agent crashes.
                 Action::SaveCheckpoint(_)
                 | Action::AskForConnections { .. }
                 | Action::DefinitionInForce(_)
@@ -385,7 +392,7 @@ impl Host {
     }
 }
 
-/// Requested state of the slice, in a word.
+/// Returns the requested state of the slice as a single word.
 fn told(change: &Change) -> String {
     let state = change.slices.get(SERVICE).map(|held| format!("{:?}", held.state(0)));
     state.unwrap_or_else(|| "nothing".into()).to_lowercase()

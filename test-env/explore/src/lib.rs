@@ -1,13 +1,13 @@
-//! Two hosts, one slice, everything: every way that a hand-over and its reversal can go.
+//! Exhaustive model checker that explores every execution of a handover and its reversal, with two hosts and one slice.
 //!
-//! The daemon's own core twice ([`onemac_core::node::Node`]), each in front of a kernel, with two one-way links between
-//! them. Time goes by half a heartbeat at a time. Between two such instants everything that is due happens in every
-//! order: reports arrive or are overtaken, kernels do what they were asked for, agents wake. An operator drains the first
-//! host and gives everything back to it, at any time; faults happen at any time and end at any time, as many as are
-//! allowed. States that go on alike are one state ([`fingerprint`]), so there is no bound on the depth: the search
-//! ends when no way leads to a state that was not there before.
+//! The model runs two instances of the daemon's real core ([`onemac_core::node::Node`]), each with a simulated kernel,
+//! connected by two one-way links. Time advances in ticks of half a heartbeat. Within a tick, all due events are
+//! explored in every order: reports arrive or are overtaken, kernels apply requests, and agents wake up. At any time,
+//! an operator may drain the first host and then resume it. Faults may start and end at any time, up to the configured
+//! limit. Equivalent states are merged (see [`fingerprint`]), so no depth limit is needed: the search terminates when
+//! no transition leads to a new state.
 //!
-//! `test-env/sim` samples thousands of random clusters; this search covers the smallest one completely.
+//! `test-env/sim` samples thousands of random clusters, whereas this search covers the smallest one completely.
 #![forbid(unsafe_code)]
 
 pub mod config;

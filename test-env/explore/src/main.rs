@@ -1,4 +1,4 @@
-//! `test-env/explore-all`: explores all states and reports a broken promise.
+//! `test-env/explore-all`: explores all states and reports any invariant violation.
 
 use std::collections::HashSet;
 use std::process::ExitCode;
@@ -13,44 +13,45 @@ use onemac_explore::search::{Order, search, tell};
 use onemac_explore::step::Kind;
 use onemac_testkit::progress;
 
-/// Goes every way that a hand-over between two hosts and its reversal can go, and says whether a promise was broken.
+/// Explores every execution of a handover between two hosts and its reversal, and reports whether an invariant is
+/// violated.
 #[derive(Parser)]
 #[command(name = "test-env/explore-all")]
 struct Arguments {
-    /// How many faults may happen.
+    /// Maximum number of faults.
     #[arg(long, default_value_t = 2)]
     faults: u8,
-    /// Kinds of faults [all].
+    /// Kinds of fault to inject. Defaults to all kinds.
     #[arg(long, value_delimiter = ',')]
     kinds: Vec<Kind>,
-    /// Explore one combination of faults after the other: together these are all ways, and each takes less memory.
+    /// Explore one combination of faults at a time. This covers the same executions but uses less memory.
     #[arg(long)]
     by_kinds: bool,
-    /// No kind of fault happens twice.
+    /// Inject each kind of fault at most once.
     #[arg(long)]
     each_once: bool,
-    /// The operator gives no admin commands.
+    /// Do not issue admin commands.
     #[arg(long)]
     no_commands: bool,
-    /// Behaviour of a part of the cluster that has lost the rest.
+    /// How hosts behave when a network partition separates them from the rest of the cluster.
     #[arg(long, value_enum, default_value_t = Policy::Serve)]
     policy: Policy,
-    /// Longest delay of a report or of a kernel's change, in half heartbeats.
+    /// Maximum delay of a report or a kernel update, in half heartbeats.
     #[arg(long, default_value_t = 1)]
     slow: u64,
-    /// The heartbeat in milliseconds.
+    /// Heartbeat interval in milliseconds.
     #[arg(long, default_value_t = 110)]
     heartbeat: u64,
-    /// The lease in milliseconds.
+    /// Lease duration in milliseconds.
     #[arg(long, default_value_t = 550)]
     lease: u64,
     /// Stop after this many thousand states.
     #[arg(long, default_value_t = 400_000)]
     most: usize,
-    /// Look at the nearest states first: the story is as short as can be, for more memory.
+    /// Search breadth-first. This finds the shortest possible trace but uses more memory.
     #[arg(long)]
     nearest: bool,
-    /// Leave out a rule of the protocol, to see it noticed.
+    /// Disable a protocol rule, to verify that the search detects the resulting violation.
     #[arg(long, value_name = "RULE", value_parser = rules())]
     without: Option<Mutation>,
 }
@@ -61,14 +62,16 @@ enum Policy {
     Majority,
 }
 
-/// The rules by the names that docs/protocol.md gives them. Without `incarnations` a host's next report may count as earlier than
-/// its last one, and states are told apart by the order of reports alone: see [`onemac_explore::store::Store::live`].
+/// Returns a parser for the rule names used in docs/protocol.md.
+///
+/// The `incarnations` rule cannot be disabled. Without it, a host's next report may be ordered before its previous one,
+/// and the search distinguishes states only by the order of reports (see [`onemac_explore::store::Store::live`]).
 fn rules() -> impl TypedValueParser<Value = Mutation> {
     let rules = RULES.iter().filter(|(_, rule)| *rule != Mutation::NoIncarnations);
     PossibleValuesParser::new(rules.map(|(name, _)| *name)).try_map(|name| Mutation::without(&name))
 }
 
-/// All choices of `many` kinds, with repetition.
+/// Returns all combinations of `many` fault kinds, with repetition.
 fn choices(kinds: &[Kind], many: usize) -> Vec<Vec<Kind>> {
     match kinds.split_first() {
         _ if many == 0 => vec![Vec::new()],
@@ -80,7 +83,7 @@ fn choices(kinds: &[Kind], many: usize) -> Vec<Vec<Kind>> {
     }
 }
 
-/// Explores, and prints the result; returns whether all promises held.
+/// Runs the search, prints the result, and returns whether all invariants held.
 fn explore(config: &Config, order: Order, most: usize) -> bool {
     let shown = progress::show();
     let outcome = search(config, order, most, |outcome| {

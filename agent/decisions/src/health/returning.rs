@@ -1,24 +1,27 @@
-//! Services with `preempt_delay`: a preferred host takes one back only after it could have served it for so long.
+//! Implements `preempt_delay`: a preferred host only takes a service back after it has been able to serve it for that
+//! long.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use onemac_core::time::Time;
 
-/// The services of this host that have such a delay.
+/// Timers for this host's services that have a `preempt_delay`.
 #[derive(Debug, Default)]
 pub struct Returning(BTreeMap<String, Wait>);
 
 #[derive(Debug)]
 struct Wait {
     delay: Duration,
-    /// End of the wait; none: the service does not wait.
+    /// When the delay ends, or `None` if the service is not waiting.
     until: Option<Time>,
 }
 
 impl Returning {
-    /// Follows a definition's services and their delays. Those that this one does not know yet wait from now on where `begins` says so.
-    /// Returns those that wait, and those that need not wait any more.
+    /// Updates the services and their delays from the configuration. A newly added service starts waiting now if
+    /// `begins` returns `true` for it.
+    ///
+    /// Returns the services that are waiting and the services that no longer need to wait.
     pub fn follow(
         &mut self,
         services: impl Iterator<Item = (String, Duration)>,
@@ -37,13 +40,13 @@ impl Returning {
         (begin, ended.collect())
     }
 
-    /// Notes that this host could serve the service from now on, and returns whether the service has to wait.
+    /// Records that this host is now able to serve the service, and returns whether the service has to wait.
     pub fn waits(&mut self, service: &str, now: Time) -> bool {
         let Some(wait) = self.0.get_mut(service) else { return false };
         *wait.until.get_or_insert(now + wait.delay) > now
     }
 
-    /// Notes that this host cannot serve the service.
+    /// Records that this host cannot serve the service.
     pub fn fell(&mut self, service: &str) {
         if let Some(wait) = self.0.get_mut(service) {
             wait.until = None;
@@ -55,7 +58,7 @@ impl Returning {
         self.0.is_empty()
     }
 
-    /// Lets every service wait from now on; returns those that did not wait.
+    /// Restarts the delay of every service, and returns the services that were not already waiting.
     pub fn begin_anew(&mut self, now: Time) -> Vec<String> {
         let begins = |(name, wait): (&String, &mut Wait)| {
             wait.until.replace(now + wait.delay).is_none().then(|| name.clone())
@@ -63,17 +66,18 @@ impl Returning {
         self.0.iter_mut().filter_map(begins).collect()
     }
 
-    /// Returns the end of the wait of a service that waits.
+    /// Returns when the service's delay ends, or `None` if it is not waiting.
     pub fn until(&self, service: &str) -> Option<Time> {
         self.0.get(service)?.until
     }
 
-    /// When [`Self::ended`] is due.
+    /// Returns when [`Self::ended`] should next be called.
     pub fn due(&self) -> Option<Time> {
         self.0.values().filter_map(|wait| wait.until).min()
     }
 
-    /// Ends the waits that have lasted long enough, and those of services that are needed here; returns these services.
+    /// Ends the delays that have elapsed and those of services that this host is needed for. Returns the affected
+    /// services.
     pub fn ended(&mut self, now: Time, is_needed: impl Fn(&str) -> bool) -> Vec<String> {
         let is_over = |(name, wait): &(&String, &mut Wait)| {
             wait.until.is_some_and(|until| until <= now || is_needed(name))
@@ -91,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_waits_at_the_start_and_after_each_recovery() {
+    fn delay_applies_at_startup_and_after_each_recovery() {
         let at = |seconds: u64| Time::from_millis(seconds * 1000);
         let minute = || [("web".to_owned(), Duration::from_secs(60))].into_iter();
         let mut returning = Returning::default();
@@ -102,7 +106,7 @@ mod tests {
         returning.fell("web");
         assert!(returning.waits("web", at(100)));
         assert_eq!(returning.until("web"), Some(at(160)));
-        // A reload changes nothing, but for a service without the key.
+        // A reload has no effect unless it removes the service's `preempt_delay`.
         assert_eq!(returning.follow(minute(), |_| false, at(101)), (vec!["web".into()], vec![]));
         assert_eq!(returning.follow([].into_iter(), |_| false, at(102)), (vec![], vec!["web".into()]));
         assert_eq!(returning.follow(minute(), |_| false, at(103)), (vec![], vec![]));

@@ -14,15 +14,15 @@ pub const LOSSY_PATIENCE: Duration = Duration::from_secs(20);
 /// The peers that may be running and do not acknowledge this host in time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Unresponsive {
-    /// How many of them were heard within the last two expiries.
+    /// Number of these peers that were heard from within the last two expiry periods.
     pub recent: usize,
-    /// When one was last heard whose own self-check has not failed.
+    /// When this host last heard from one of these peers whose own self-check has not failed.
     pub last_heard: Option<Time>,
     /// Whether this host is serving.
     pub is_serving: bool,
 }
 
-/// A received frame that says something about this host's network path.
+/// A received frame that provides evidence about this host's network path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Traffic {
     /// An IP packet to the cluster MAC from a client beyond a router.
@@ -35,7 +35,7 @@ pub enum Traffic {
     PeerArp,
 }
 
-/// The machine whose reply is most certain.
+/// The machine that is most likely to reply to a probe.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Witness {
     pub address: IpAddr,
@@ -51,24 +51,25 @@ pub(super) struct SelfCheck {
     peers: Unresponsive,
     /// When the last peer became unresponsive.
     since: Time,
-    /// Since when the peers have been responsive again.
+    /// When the peers became responsive again.
     suspended: Option<Time>,
-    /// The machine that bursts go to.
+    /// The target of the bursts.
     witness: Option<Witness>,
     wants_burst: bool,
     /// Result of the last burst.
     passed: Option<bool>,
-    /// Number of regular probes in a row that were answered.
+    /// Number of consecutive regular probes that received a reply.
     regular_replies: u32,
     has_clients: bool,
     receives_ip: bool,
     hears_peer_by_arp: bool,
-    /// Whether frames seem to get lost on the way to this host: some arrive from a machine whose others do not.
+    /// Whether inbound frames appear to be getting lost, because only some of a machine's frames arrive.
     is_lossy: bool,
 }
 
 impl SelfCheck {
-    /// Takes the present state of the peers and the best machine to probe. Starts over when another peer becomes unresponsive.
+    /// Updates the state of the peers and the best machine to probe. Restarts the check when another peer becomes
+    /// unresponsive.
     pub fn follow(&mut self, now: Time, peers: Unresponsive, best: Option<Witness>, timing: &Timing) {
         if self.suspended.take().is_some() {
             (self.passed, self.wants_burst) = (None, true);
@@ -87,14 +88,14 @@ impl SelfCheck {
         self.peers = peers;
     }
 
-    /// Notes that the peers are responsive, and returns whether the check is over. A host that loses most frames receives a timely
-    /// acknowledgement now and then, so a failed check is kept for a while.
+    /// Records that the peers are responsive, and returns whether the check is over. A host that loses most frames
+    /// still receives an occasional acknowledgement in time, so a failed check is kept for a while.
     pub fn suspend(&mut self, now: Time, timing: &Timing) -> bool {
         self.is_lossy |= self.has_failed();
         !self.is_lossy || now.since(*self.suspended.get_or_insert(now)) >= timing.expiry() * 2
     }
 
-    /// Notes a reply. One to a regular probe calls for another burst, unless the last one has passed.
+    /// Records a reply. A reply to a regular probe triggers another burst, unless the last burst passed.
     pub fn replied(&mut self, address: IpAddr, is_regular: bool) {
         self.receives_ip |= address.is_ipv6();
         if !is_regular || self.passed == Some(true) {
@@ -102,13 +103,13 @@ impl SelfCheck {
         }
         self.witness.iter_mut().for_each(|witness| witness.address = address);
         (self.regular_replies, self.wants_burst) = (self.regular_replies + 1, true);
-        // A router with a rate limit passes no burst, and there is no sign of a peer that could do better.
+        // A rate-limited router never passes a burst, and there is no sign of a peer that could do better.
         if self.regular_replies >= 2 && !self.has_heard_peer() {
             self.finished(true);
         }
     }
 
-    /// Notes a lost regular probe. It calls for another burst only while an unresponsive peer may be serving.
+    /// Records a lost regular probe. This triggers another burst only while an unresponsive peer may be serving.
     pub fn missed(&mut self, address: IpAddr) {
         if self.witness.is_some_and(|witness| witness.address == address) {
             self.regular_replies = 0;
@@ -116,7 +117,7 @@ impl SelfCheck {
         }
     }
 
-    /// Notes a frame, and whether it has come from or through a probed machine.
+    /// Records a received frame, and whether it came from or through a probed machine.
     pub fn observe(&mut self, traffic: Traffic, is_from_target: bool) {
         match traffic {
             Traffic::Routed | Traffic::Local(_) => (self.has_clients, self.receives_ip) = (true, true),
@@ -129,18 +130,18 @@ impl SelfCheck {
         }
     }
 
-    /// Returns the machine that a burst should go to now.
+    /// Returns the target for a burst, if one should be sent now.
     pub fn wanted_burst(&self) -> Option<IpAddr> {
         self.witness.filter(|_| self.wants_burst).map(|witness| witness.address)
     }
 
-    /// Takes the result of a burst.
+    /// Records the result of a burst.
     pub fn finished(&mut self, passed: bool) {
         (self.passed, self.wants_burst) = (Some(passed), false);
         self.is_lossy &= !passed;
     }
 
-    /// Whether clients' frames could change the verdict.
+    /// Whether client frames could change the verdict.
     pub fn wants_traffic(&self) -> bool {
         match self.passed {
             Some(true) => self.hears_peer_by_arp && !self.receives_ip,
@@ -148,7 +149,7 @@ impl SelfCheck {
         }
     }
 
-    /// Whether replies are missing that should have come.
+    /// Whether expected replies are missing.
     pub fn has_failed(&self) -> bool {
         let is_evidence = |it: Witness| it.was_dependable || it.should_reply && self.has_heard_peer();
         self.passed == Some(false) && self.witness.is_some_and(is_evidence)

@@ -1,19 +1,19 @@
-//! The results of the probes to one machine.
+//! Probe statistics for a single machine.
 
 use std::time::Duration;
 
 use onemac_core::time::Time;
 
-/// Losses among the last 8 probes at which a machine counts as failing.
+/// Number of losses among the last 8 probes at which a machine is considered failing.
 const FAILING: u32 = 5;
-/// Losses among the last 32 probes above which a machine counts as lossy, and above which it stays so.
+/// Number of losses among the last 32 probes above which a machine becomes lossy, and above which it remains lossy.
 const LOSSY: u32 = 8;
 const STILL_LOSSY: u32 = 3;
 /// Time within which every host notices that a router has failed or returned. Until then the hosts' results may differ.
 const NOTICED: Duration = Duration::from_secs(3);
 /// Time to wait for late replies before probes count as really lost.
 const LATE_REPLIES: Duration = Duration::from_millis(500);
-/// Age at which a reply says nothing about the present.
+/// Age after which a reply is no longer evidence that the machine is up.
 const STALE: Duration = Duration::from_secs(10);
 /// Number of replies after which a burst tests again whether the machine rate-limits ARP.
 const CALIBRATE_EVERY: u32 = 64;
@@ -28,7 +28,7 @@ pub(super) struct Target {
     pub last_reply: Option<Time>,
     /// When a reply last arrived that no probe was waiting for.
     pub late_reply: Option<Time>,
-    /// Since when another host has reported without a break that this machine replies to it.
+    /// Start of the period during which another host has continuously reported that this machine replies to it.
     pub replies_to_peer_since: Option<Time>,
     /// The last 32 probes, the newest in bit 0. A set bit is a lost probe.
     losses: u32,
@@ -39,7 +39,7 @@ pub(super) struct Target {
     regular_replies: u32,
     /// Number of bursts still to be sent to test for a rate limit.
     calibrations: u8,
-    /// Since when it is known to ignore bursts. Missing replies to a burst then mean nothing.
+    /// When it was found to ignore bursts. If this is set, missing replies to a burst are not meaningful.
     rate_limited_since: Option<Time>,
 }
 
@@ -49,7 +49,7 @@ impl Target {
         self.record(now, replied);
         if replied {
             self.calibrations = match self.regular_replies {
-                // Common limits allow five at once, so one burst would not reach them.
+                // Common rate limits allow five packets at once, so a single burst would not trigger them.
                 0 => 2,
                 count => self.calibrations.max(count.is_multiple_of(CALIBRATE_EVERY).into()),
             };
@@ -57,7 +57,7 @@ impl Target {
         }
     }
 
-    /// Records the result of a burst. One for the self-check is no calibration: the fault may be this host's.
+    /// Records the result of a burst. A self-check burst is not used for calibration, because the fault may be local.
     pub fn record_burst(&mut self, now: Time, probes: u32, replies: u32, for_self_check: bool) {
         let has_passed = probes - replies <= 1;
         if self.calibrations > 0 && !for_self_check {
@@ -85,20 +85,21 @@ impl Target {
         }
         self.is_lossy = match self.is_lossy {
             true => self.losses.count_ones() > STILL_LOSSY,
-            // A few long runs of losses are reboots.
+            // A few long runs of losses indicate reboots rather than a lossy link.
             false => self.losses.count_ones() > LOSSY && runs(self.losses) > STILL_LOSSY,
         };
     }
 
-    /// Whether it was replying to nearly every probe at this time, so that a missing reply since then means something. A router gets
-    /// the benefit of the doubt until it has been probed.
+    /// Whether it was replying to nearly every probe at `time`, which makes a missing reply since then significant. A
+    /// router gets the benefit of the doubt until it has been probed.
     pub fn was_dependable_at(&self, time: Time, is_router: bool) -> bool {
         self.last_reply.map_or(is_router, |reply| time.since(reply) < STALE)
             && self.rate_limited_since.is_none_or(|since| since > time)
             && (self.is_dependable() || self.undependable_since > Some(time))
     }
 
-    /// Whether it is known to be running and to reply to bursts. Only other hosts' results say that of a router.
+    /// Whether it is known to be running and to reply to bursts. For a router, only results from other hosts count as
+    /// evidence that it is running.
     pub fn should_reply(&self, is_router: bool) -> bool {
         let is_running = if is_router { self.replies_to_peer_since } else { self.last_reply }.is_some();
         is_running && self.rate_limited_since.is_none()
@@ -109,12 +110,12 @@ impl Target {
         self.lost_of_last(2) < if self.mac.is_some() { 2 } else { 1 }
     }
 
-    /// Whether it neither fails nor loses many probes.
+    /// Whether it is neither failing nor lossy.
     pub fn is_reliable(&self) -> bool {
         self.failing_since.is_none() && !self.is_lossy
     }
 
-    /// Whether a burst is due: as a calibration, or because the last result contradicts its state.
+    /// Whether a burst is needed, either for calibration or because the last result contradicts the recorded state.
     pub fn wants_burst(&self) -> bool {
         let has_changed = match self.failing_since {
             Some(_) => self.lost_of_last(1) == 0,
@@ -123,10 +124,11 @@ impl Target {
         self.calibrations > 0 || has_changed && self.rate_limited_since.is_none()
     }
 
-    /// Whether it fails for this host and replies to another one.
+    /// Whether probes from this host fail while the machine replies to another host.
     pub fn fails_only_here(&self, now: Time) -> bool {
         let has_lasted = |since: Option<Time>| since.is_some_and(|since| now.since(since) >= NOTICED);
-        // A router that goes down or comes up loses one run of probes. Scattered losses rule that out at once.
+        // A router that goes down or comes up loses one contiguous run of probes. Scattered losses rule that out
+        // immediately.
         let is_scattered = runs(self.losses & 0xff) > 1;
         // A handover over a link that delays frames would duplicate replies. The self-check deals with such a link.
         let is_delayed = self.late_reply.is_some_and(|at| now.since(at) < NOTICED * 2);

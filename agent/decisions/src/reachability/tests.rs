@@ -31,7 +31,8 @@ impl Host {
         Time::from_millis(self.ms)
     }
 
-    /// Lets time pass. `replies` gets the number of each probe.
+    /// Advances the time by `ms`. `replies` is called with the number of each probe and returns whether the router
+    /// replies.
     fn run(&mut self, ms: u64, mut replies: impl FnMut(u32) -> bool) {
         for _ in 0..ms / 10 {
             self.ms += 10;
@@ -45,7 +46,7 @@ impl Host {
         }
     }
 
-    /// Notes that the peer was heard just now, and does not acknowledge this host.
+    /// Simulates a peer that was just heard from but does not acknowledge this host.
     fn hear_peer(&mut self) {
         self.peers = Some(Unresponsive { recent: 1, last_heard: Some(self.now()), is_serving: true });
     }
@@ -54,7 +55,7 @@ impl Host {
         self.reachability.verdict(self.now())
     }
 
-    /// Lets the peer and the router fall silent together.
+    /// Makes the peer and the router go silent at the same time.
     fn lose_both(&mut self) {
         self.hear_peer();
         self.run(200, |_| false);
@@ -76,7 +77,7 @@ fn self_check_fails_right_after_startup() {
 }
 
 #[test]
-fn router_that_failed_before_the_peer_proves_nothing() {
+fn self_check_is_inconclusive_if_router_failed_before_peer() {
     let mut host = Host::healthy();
     host.run(3000, |_| false);
     host.hear_peer();
@@ -85,7 +86,7 @@ fn router_that_failed_before_the_peer_proves_nothing() {
 }
 
 #[test]
-fn router_that_rate_limits_bursts_proves_nothing() {
+fn self_check_is_inconclusive_if_router_rate_limits_bursts() {
     let mut host = Host::new();
     let mut last_reply = 0;
     for _ in 0..6000 {
@@ -119,7 +120,7 @@ fn failed_host_serves_when_a_local_client_arrives_and_no_peer_is_heard() {
 }
 
 #[test]
-fn lossy_host_stays_down_while_it_hears_its_peer_now_and_then() {
+fn lossy_host_stays_down_while_peer_is_heard_intermittently() {
     let mut host = Host::healthy();
     host.lose_both();
     host.reachability.observe(Traffic::Routed);
