@@ -1,6 +1,8 @@
-//! Lists of connections. After a host's death the heir of a slice asks the other hosts which connections of that slice
-//! live with them ([`crate::node::Action::AskForConnections`]). This module keeps the other hosts' requests and their lists.
-//! The caller chooses the type of a connection: an address and a port, or a number in a simulator.
+//! Connection lists exchanged during failover.
+//!
+//! After a host fails, the new owner of a slice asks the other hosts which connections they still have in that slice
+//! ([`crate::node::Action::AskForConnections`]). This module stores the requests and lists received from other hosts.
+//! The caller chooses the connection type: an address and port in production, or a number in a simulator.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -12,61 +14,63 @@ use crate::slice_states::SliceStates;
 use crate::slices::SliceSet;
 use crate::time::Time;
 
-/// Requests for this host's lists, and the lists of other hosts.
+/// Pending requests for this host's connection lists, and the lists received from other hosts.
 #[derive(Clone, Debug)]
 pub struct ConnectionLists<C> {
-    /// Open requests, by host.
+    /// Pending requests, keyed by the requesting host.
     asked: BTreeMap<String, (Stamp, Claims)>,
-    /// Connections that live on other hosts, by host, service and slice.
+    /// Connections handled by other hosts, keyed by host, service and slice.
     known: BTreeMap<(String, String, u32), Vec<C>>,
     /// Maximum number of connections in `known`.
     room: usize,
 }
 
-/// Lists without a limit.
+/// Creates an empty store with no size limit.
 impl<C> Default for ConnectionLists<C> {
     fn default() -> Self {
         ConnectionLists { asked: BTreeMap::new(), known: BTreeMap::new(), room: usize::MAX }
     }
 }
 
-/// All connections of some slices that live on one host.
+/// All connections that one host has in a set of slices.
 #[derive(Clone, Debug)]
 pub struct List<C> {
-    /// The request that the list answers.
+    /// Identifies the request that this list responds to.
     pub round: Stamp,
-    /// The service of the connections.
+    /// The service that the connections belong to.
     pub service: String,
     /// The slices that the list covers.
     pub slices: SliceSet,
-    /// The connections, by slice.
+    /// The connections, grouped by slice.
     pub connections: BTreeMap<u32, Vec<C>>,
 }
 
 /// Result of [`ConnectionLists::listed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kept {
-    /// The list is kept; this input tells the core.
+    /// The list was stored. Pass the contained input to the node.
     Kept(Input),
-    /// The list answers an earlier request: its host has given up slices since.
+    /// The list responds to an earlier request and is stale, because its sender has released slices since then.
     Late,
-    /// The list does not fit.
+    /// Storing the list would exceed the size limit.
     Full,
 }
 
 impl<C: Clone> ConnectionLists<C> {
-    /// Without requests and lists. At most `room` listed connections are kept.
+    /// Creates an empty store that holds at most `room` connections.
     pub fn new(room: usize) -> Self {
         ConnectionLists { asked: BTreeMap::new(), known: BTreeMap::new(), room }
     }
 
-    /// Whether a host waits for a list from this one.
+    /// Returns whether any peer is waiting for a list from this host.
     pub fn wanted(&self) -> bool {
         !self.asked.is_empty()
     }
 
-    /// A host asks which connections of these slices live here. Returns whether a list can be made at all: then the next
-    /// conntrack scan answers. If nothing answers, the host asks again.
+    /// Records a peer's request for this host's connections in the given slices.
+    ///
+    /// Returns whether a list can be produced, in which case the reply is built from the next conntrack scan. A peer
+    /// that gets no reply repeats its request.
     pub fn request(&mut self, node: &Node, now: Time, from: String, round: Stamp, slices: Claims) -> bool {
         let listable = !node.listable(&slices, now).is_empty();
         if listable {
@@ -75,13 +79,15 @@ impl<C: Clone> ConnectionLists<C> {
         listable
     }
 
-    /// Answers all requests from a scan that began at `scanned`: the hosts that get a list, each with its request and the slices.
+    /// Takes all pending requests so that they can be answered from a scan that started at `scanned`.
+    ///
+    /// Returns each requesting host with the stamp of its request and the slices to list.
     pub fn answer(&mut self, node: &Node, scanned: Time) -> Vec<(String, Stamp, Claims)> {
         let asked = core::mem::take(&mut self.asked).into_iter();
         asked.map(|(host, (round, wanted))| (host, round, node.listable(&wanted, scanned))).collect()
     }
 
-    /// Takes another host's list.
+    /// Handles a connection list received from another host.
     pub fn listed(&mut self, node: &Node, from: String, list: List<C>) -> Kept {
         if node.is_late(list.round) {
             return Kept::Late;
@@ -94,7 +100,7 @@ impl<C: Clone> ConnectionLists<C> {
         Kept::Kept(Input::Listed { host: from, round: list.round, slices })
     }
 
-    /// The connections that live on other hosts, for the kernel.
+    /// Returns the connections handled by other hosts, to be installed in the kernel.
     pub fn elsewhere(&self, slices: &SliceStates) -> impl Iterator<Item = &C> {
         let wanted = |host: &String, service: &String, slice| {
             let listed = slices.get(service).and_then(|held| held.listed.get(host));
@@ -105,7 +111,8 @@ impl<C: Clone> ConnectionLists<C> {
         lists.flat_map(|(_, connections)| connections)
     }
 
-    /// Keeps a host's list if it fits beside the others, and returns whether it does. If not, the earlier lists stay.
+    /// Stores a host's list if it fits within the size limit, and returns whether it did. Otherwise the existing lists
+    /// are left unchanged.
     fn keep(&mut self, host: &str, list: &List<C>) -> bool {
         let key = |slice: u32| (host.into(), list.service.clone(), slice);
         let replaced: usize =
@@ -126,14 +133,14 @@ mod tests {
     use super::*;
     use crate::slice_states::ServiceSlices;
 
-    /// A list with the given number of connections for each slice.
+    /// Builds a list with the given number of connections in each slice.
     fn list(of: &[(u32, usize)]) -> List<usize> {
         let connections = of.iter().map(|&(slice, many)| (slice, (0..many).collect())).collect();
         let slices = of.iter().map(|&(slice, _)| slice).collect();
         List { round: Stamp::default(), service: "dns".into(), slices, connections }
     }
 
-    /// Number of connections that an heir knows from the lists of a host.
+    /// Returns the number of connections that a successor knows about from the lists sent by `host`.
     fn known(lists: &ConnectionLists<usize>, host: &str, slices: &[u32]) -> usize {
         let listed = [(host.into(), slices.iter().copied().collect())].into();
         let heir = [("dns".into(), ServiceSlices { listed, ..ServiceSlices::default() })].into();
@@ -141,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_list_of_a_slice_replaces_an_earlier_one() {
+    fn newer_list_replaces_older_list() {
         let mut lists = ConnectionLists::new(100);
         for (host, many) in [("b", 5), ("b", 2), ("c", 0)] {
             assert!(lists.keep(host, &list(&[(1, many), (2, 1)])));
@@ -151,12 +158,13 @@ mod tests {
         }
     }
 
-    /// The core relies on kept lists: an heir resets all connections of a slice whose list is gone.
+    /// The core relies on stored lists not being evicted: a successor resets all connections in a slice whose list is
+    /// missing.
     #[test]
-    fn a_list_that_does_not_fit_takes_nothing_away() {
+    fn oversized_list_does_not_evict_stored_lists() {
         let mut lists = ConnectionLists::new(10);
         assert!(lists.keep("b", &list(&[(1, 7)])) && lists.keep("b", &list(&[(2, 3)])));
-        // The second request asks for one slice more.
+        // The second request covers one additional slice.
         assert!(!lists.keep("b", &list(&[(2, 3), (3, 1)])));
         assert_eq!((known(&lists, "b", &[2]), known(&lists, "b", &[1, 2, 3])), (3, 10));
         assert!(lists.keep("b", &list(&[(1, 6), (3, 1)])));

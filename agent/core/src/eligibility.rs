@@ -1,4 +1,4 @@
-//! The hosts of a view that may serve a service, and their shares of its slices.
+//! Determines which hosts in a view may serve a service, and how its slices are divided among them.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -9,7 +9,7 @@ use crate::service::{Ineligible, Mode, Service};
 use crate::view::{Cluster, Member, View};
 
 impl View {
-    /// The ownership table of every service in this view.
+    /// Computes the ownership table of every service for this view.
     pub fn tables(&self, cluster: &Cluster) -> BTreeMap<String, Table> {
         let table = |s: &Service| (s.name.clone(), s.table(cluster, &self.members));
         cluster.services.iter().map(table).collect()
@@ -17,7 +17,7 @@ impl View {
 }
 
 impl Cluster {
-    /// The other services that share this one's hosts: its leader and the followers of that.
+    /// Returns the other services that run on the same hosts as `service`: its leader and the leader's followers.
     pub fn companions<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a Service> {
         let leader = &service.leader(self).name;
         let others = self.services.iter().filter(|other| other.name != service.name);
@@ -26,14 +26,14 @@ impl Cluster {
 }
 
 impl Service {
-    /// The owner of each slice in a view of these members.
+    /// Computes the owner of each slice for a view with the given members.
     pub fn table(&self, cluster: &Cluster, members: &BTreeMap<String, Member>) -> Table {
         let ineligible = self.ineligible(cluster, members);
         let leader = self.leader(cluster);
         let candidate = |host: &String| {
             let eligible = !ineligible.contains_key(host);
             let weight = match leader.mode {
-                // One host of any weight owns all, so the home table is of no use.
+                // A single host owns every slice regardless of its weight, so the home table is not needed.
                 Mode::Single { .. } => eligible.then_some(1)?,
                 _ => leader.weight(cluster, members, host)?,
             };
@@ -41,13 +41,14 @@ impl Service {
         };
         let mut hosts: BTreeMap<String, Candidate> = cluster.hosts.keys().filter_map(candidate).collect();
         if hosts.values().all(|host| !host.eligible || host.weight == 0) {
-            // Hosts without weight that serve because no other does share alike.
+            // If only zero-weight hosts are left to serve, they get equal shares.
             hosts.values_mut().filter(|host| host.eligible).for_each(|host| host.weight = 1);
         }
         ownership::table(&cluster.name, &leader.name, &hosts, cluster.slices)
     }
 
-    /// The configured hosts that take no slice of this service in a view of these members, and why.
+    /// Returns the configured hosts that get no slices of this service in a view with the given members, along with the
+    /// reason for each.
     pub fn ineligible(
         &self,
         cluster: &Cluster,
@@ -61,7 +62,7 @@ impl Service {
         let mut left: Vec<(&String, &Member)> = members.iter().filter(|(host, _)| able(host)).collect();
         left.sort_by_key(|(host, _)| leader.hosts.iter().position(|(name, _)| name == *host));
         let mut exclude = |why, spares_last, is_out: &dyn Fn(&String, &Member) -> bool| {
-            // A reason that holds for all of them excludes none.
+            // Skip a criterion that would exclude every remaining host.
             if spares_last && left.iter().all(|(host, member)| is_out(host, member)) {
                 return;
             }
@@ -73,7 +74,7 @@ impl Service {
         exclude(Ineligible::Ill, self.ill_serve, &|_, member| member.ill.contains(&self.name));
         exclude(Ineligible::Drained, true, &|_, member| member.drained.contains(&self.name));
         exclude(Ineligible::NoWeight, true, &|host, _| leader.weight(cluster, members, host) == Some(0));
-        // Services that follow each other leave a host together, unless no host would be left to serve them.
+        // Linked services move off a host together, unless that would leave no host to serve them.
         exclude(Ineligible::Companion, true, &|_, member| {
             let out = |s: &Service| member.ill.contains(&s.name) || member.drained.contains(&s.name);
             cluster.companions(self).any(out)
@@ -93,7 +94,8 @@ impl Service {
         leader.mode != Mode::Off && leader.weight(cluster, &BTreeMap::new(), host).is_some()
     }
 
-    /// The service whose mode, hosts and scores apply: this one, or the one that it follows.
+    /// Returns the service whose mode, hosts and scores apply: the service that this one follows, or else this service
+    /// itself.
     fn leader<'a>(&'a self, cluster: &'a Cluster) -> &'a Service {
         match &self.mode {
             Mode::Follows(leader) => cluster.service(leader).unwrap_or(self),
@@ -101,7 +103,8 @@ impl Service {
         }
     }
 
-    /// Why a host cannot serve this service, whatever the state of the other hosts.
+    /// Returns the reason why a host cannot serve this service regardless of the state of the other hosts, if there is
+    /// one.
     fn unable(
         &self,
         leader: &Service,
@@ -121,8 +124,10 @@ impl Service {
         }
     }
 
-    /// The weight of a host for this service; `None` if it may not serve it. A host's own weight of 0 holds for every
-    /// service, so that an operator who gives a host weight 0 empties it.
+    /// Returns a host's weight for this service, or `None` if the host may not serve it.
+    ///
+    /// A host weight of 0 overrides all per-service weights, so an operator can move all traffic off a host by setting
+    /// its weight to 0.
     fn weight(&self, cluster: &Cluster, members: &BTreeMap<String, Member>, host: &str) -> Option<u8> {
         let own = members.get(host).map_or(*cluster.hosts.get(host)?, |member| member.weight);
         if self.hosts.is_empty() {

@@ -1,4 +1,5 @@
-//! Results of a host's own queries on the service wire, sent as a client would send them, for the other hosts.
+//! Results of the probes that a host sends on the service network, acting as a client. They are shared with the other
+//! hosts.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -8,39 +9,41 @@ use serde::{Deserialize, Serialize};
 
 use crate::sight::PerVersion;
 
-/// Findings of one host.
+/// The probe results of one host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Findings {
-    /// The machine outside the cluster that answers for a shared address.
+    /// A foreign host that replies to probes for a VIP, if one was detected.
     pub stranger: Option<Stranger>,
-    /// The hosts whose answers to ARP or neighbour discovery do not arrive here: true for an IP version without answers.
+    /// Hosts whose ARP or neighbour discovery replies do not reach this host. The flag is true for each IP version with
+    /// no replies.
     pub mute: BTreeMap<String, PerVersion<bool>>,
-    /// Whether the next hops of this host's routes on the service wire answer it, by address. Only those that have ever answered.
+    /// Whether each next hop on the service network replies to this host, keyed by address. Includes only next hops
+    /// that have replied at least once.
     pub routers: BTreeMap<String, bool>,
-    /// Faults of this host that cost clients, for the operators of all hosts.
+    /// Faults on this host that affect clients. They are shown to operators on every host.
     pub faults: Vec<Fault>,
 }
 
-/// A machine outside the cluster that answers for a shared address.
+/// A machine outside the cluster that replies to probes for a VIP.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stranger {
-    /// The shared address.
+    /// The affected VIP.
     pub address: String,
     /// The machine's MAC address.
     pub mac: [u8; 6],
 }
 
-/// A fault, and what to do about it, as sentences.
+/// A human-readable description of a fault and how to fix it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Fault {
-    /// The fault.
+    /// Description of the fault.
     pub what: String,
-    /// The remedy.
+    /// Suggested fix.
     pub advice: String,
 }
 
 impl Findings {
-    /// Empty findings.
+    /// Returns an empty set of results.
     pub const fn nothing() -> Self {
         Findings { stranger: None, mute: BTreeMap::new(), routers: BTreeMap::new(), faults: Vec::new() }
     }

@@ -1,4 +1,4 @@
-//! The order of configs, which decides between hosts that start with different files.
+//! Orders config versions, to decide which one wins when hosts start with different config files.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +12,7 @@ pub struct Generation {
 }
 
 impl Generation {
-    /// Whether this config is known to be a successor of the other one.
+    /// Returns whether this config is known to be a later version of `other`.
     pub fn supersedes(self, other: Generation) -> bool {
         self.lineage == other.lineage && self.number > other.number
     }

@@ -1,9 +1,11 @@
-//! One service's health on this host, from the results of its checks.
+//! Tracks the health of one service on this host, based on its health check results.
 //!
-//! `rise` successes in a row make a service healthy, `fall` failures in a row unhealthy; at the start the first success makes
-//! it healthy, so that a cluster that starts does not divide its slices twice. Every change moves slices, so a service
-//! that fails again soon after it recovered is held out for a pause. The pause doubles with each such failure, and shrinks
-//! again after the service has stayed healthy. A service whose checks stop reporting counts as unhealthy.
+//! A service becomes healthy after `rise` consecutive successes and unhealthy after `fall` consecutive failures. At
+//! startup the first success is enough, so that a starting cluster does not distribute its slices twice.
+//!
+//! Every state change moves slices, so a service that fails again soon after recovering is held down for a while. The
+//! hold-down time doubles with each such failure and shrinks again once the service has stayed healthy. A service whose
+//! checks stop reporting results is considered unhealthy.
 
 use core::time::Duration;
 
@@ -11,41 +13,41 @@ use serde::{Deserialize, Serialize};
 
 use crate::time::Time;
 
-/// The longest pause: an operator who has repaired a flapping service waits no longer than this.
+/// Maximum hold-down time. This bounds how long an operator has to wait after repairing a flapping service.
 pub const MAX_PAUSE: Duration = Duration::from_secs(300);
 
-/// A fall within this time after the rise counts as flapping, where no longer time follows from the pause. A cluster can
-/// bear one move a minute for ever.
+/// A failure within this time of a recovery counts as flapping, unless the current hold-down time implies a longer
+/// window. A cluster can sustain one move per minute indefinitely.
 const SOON: Duration = Duration::from_secs(60);
 
-/// Delay of a check beyond its interval before its silence counts. A machine that starves the checks for this long starves
-/// the services too.
+/// How long a check may be overdue before the missing result counts as a failure. A machine that starves its checks for
+/// this long is starving its services too.
 const LATE: Duration = Duration::from_secs(30);
 
-/// Thresholds of a service's health, from the definition.
+/// Health check thresholds for a service, taken from the config.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rules {
     /// Time between two checks.
     pub interval: Duration,
-    /// Failures in a row until unhealthy; 0 counts as 1.
+    /// Number of consecutive failures that make the service unhealthy. 0 is treated as 1.
     pub fall: u8,
-    /// Successes in a row until healthy; 0 counts as 1.
+    /// Number of consecutive successes that make the service healthy. 0 is treated as 1.
     pub rise: u8,
 }
 
-/// State of a service.
+/// Health state of a service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
     /// No success and fewer than `fall` failures have been seen yet. Counts as unhealthy.
     #[default]
     Unknown,
-    /// Healthy: this host may serve it.
+    /// The service is healthy, so this host may serve it.
     Well,
-    /// Unhealthy.
+    /// The service is unhealthy.
     Ill,
 }
 
-/// Change of a service's state.
+/// A transition between health states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     /// The service has become healthy.
@@ -54,94 +56,97 @@ pub enum Change {
     Fell,
 }
 
-/// The health of one service. It can be saved and continued by the next agent on the same clock.
+/// The health of one service. It can be saved and then restored by the next agent, provided that it uses the same
+/// clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Health {
     rules: Rules,
     state: State,
-    /// When the state began.
+    /// When the current state was entered.
     since: Time,
-    /// Time of the last result, or of the start.
+    /// Time of the last check result, or the start time if there has been none.
     last: Time,
-    /// The last result,
+    /// Whether the last check succeeded.
     last_ok: bool,
-    /// and how many equal ones came in a row.
+    /// Number of consecutive checks with the same result as the last one.
     run: u8,
-    /// Number of falls soon after a rise, less one for each long healthy time.
+    /// Flap counter. It is incremented by each failure soon after a recovery and decremented for each long healthy
+    /// period.
     strikes: u8,
-    /// End of the pause: the service does not rise before.
+    /// End of the hold-down period. The service cannot become healthy before this time.
     held_until: Option<Time>,
 }
 
 impl Health {
-    /// A service without results.
+    /// Creates the state for a service that has not been checked yet.
     #[must_use]
     pub fn new(rules: Rules, now: Time) -> Self {
         Health { rules, since: now, last: now, ..Health::default() }
     }
 
-    /// A service whose health the last agent knew.
+    /// Creates the state for a service whose health is known from the previous agent.
     #[must_use]
     pub fn known(rules: Rules, well: bool, now: Time) -> Self {
         Health { state: if well { State::Well } else { State::Ill }, ..Health::new(rules, now) }
     }
 
-    /// Continues with new rules after a restart of the agent or a reload. Earlier results do not count towards the next
-    /// change, since the check may have changed.
+    /// Applies new rules after an agent restart or a reload. Earlier results do not count towards the next transition,
+    /// because the check may have changed.
     #[must_use]
     pub fn continued(self, rules: Rules, now: Time) -> Self {
         Health { rules, last: now, run: 0, ..self }
     }
 
-    /// The present state.
+    /// Returns the current state.
     #[must_use]
     pub fn state(&self) -> State {
         self.state
     }
 
-    /// Whether the service may be served here, as far as its health goes.
+    /// Returns whether the service is healthy enough to be served on this host.
     #[must_use]
     pub fn is_well(&self) -> bool {
         self.state == State::Well
     }
 
-    /// When the present state began.
+    /// Returns when the current state was entered.
     #[must_use]
     pub fn since(&self) -> Time {
         self.since
     }
 
-    /// The end of the pause for which a flapping service is held out; `None` if it is not held.
+    /// Returns the end of a flapping service's hold-down period, or `None` if it is not held down.
     #[must_use]
     pub fn held_until(&self) -> Option<Time> {
         self.held_until
     }
 
-    /// Whether only the pause keeps the service unhealthy.
+    /// Returns whether the service is unhealthy only because it is held down.
     #[must_use]
     pub fn is_held(&self, now: Time) -> bool {
         self.state == State::Ill && self.has_enough(true) && self.held_until.is_some_and(|end| now < end)
     }
 
-    /// Ends the pause if nothing else keeps the service unhealthy. Earlier failures still count towards the next pause.
+    /// Ends the hold-down early if nothing else keeps the service unhealthy. Earlier failures still count towards the
+    /// next hold-down time.
     pub fn end_pause(&mut self, now: Time) {
         if self.is_held(now) {
             self.held_until = Some(now);
         }
     }
 
-    /// Whether enough checks in a row have failed for unhealthy.
+    /// Returns whether enough consecutive checks have failed to make the service unhealthy.
     #[must_use]
     pub fn fails(&self) -> bool {
         self.has_enough(false)
     }
 
-    /// When [`Self::tick`] is due if no result comes before.
+    /// Returns when [`Self::tick`] must be called if no check result arrives first.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
         match self.state {
             State::Well => Some(self.last + self.silence()),
-            // Due only if the checks still report by then.
+            // The deadline only applies if the checks will not have timed out by then.
             State::Unknown | State::Ill if self.has_enough(true) => {
                 self.held_until.filter(|end| *end < self.last + self.silence())
             }
@@ -149,7 +154,7 @@ impl Health {
         }
     }
 
-    /// Takes the result of a check. Results come in the order of their times.
+    /// Records a check result. Results must be passed in chronological order.
     pub fn checked(&mut self, now: Time, ok: bool) -> Option<Change> {
         let silent = self.note_silence(now);
         self.run = if self.last_ok == ok { self.run.saturating_add(1) } else { 1 };
@@ -157,16 +162,17 @@ impl Health {
         if self.state != State::Ill && self.has_enough(false) {
             return Some(self.fall(now));
         }
-        // One change at a time: where the silence has made the service unhealthy, a later result makes it healthy.
+        // Report one transition at a time. If a timeout has just made the service unhealthy, it can only recover on a
+        // later result.
         silent.or_else(|| self.rise_if_due(now))
     }
 
-    /// Updates the state by the time; due at [`Self::next_deadline`].
+    /// Applies time-based transitions. Call this at [`Self::next_deadline`].
     pub fn tick(&mut self, now: Time) -> Option<Change> {
         self.note_silence(now).or_else(|| self.rise_if_due(now))
     }
 
-    /// After a silence, earlier results do not count.
+    /// Discards earlier results and fails the service if the checks have stopped reporting.
     fn note_silence(&mut self, now: Time) -> Option<Change> {
         if now < self.last + self.silence() {
             return None;
@@ -194,7 +200,7 @@ impl Health {
         Change::Fell
     }
 
-    /// Adds a strike after a short healthy time; a longer one removes strikes.
+    /// Adds a strike after a short healthy period, or removes strikes after a longer one.
     fn count_strike(&mut self, well_for: Duration) {
         if well_for < self.soon() {
             if self.pause() < MAX_PAUSE {
@@ -209,21 +215,24 @@ impl Health {
         }
     }
 
-    /// The pause after this many strikes: none, then twice the time that the service needs to rise, then double each time.
+    /// Returns the hold-down time for the current number of strikes. It is zero without strikes, twice the service's
+    /// recovery time for the first strike, and doubles with each further strike.
     fn pause(&self) -> Duration {
         let Some(doublings) = self.strikes.checked_sub(1) else { return Duration::ZERO };
         let first = self.rules.interval.saturating_mul(2 * u32::from(self.rules.rise.max(1)));
         first.saturating_mul(1_u32.checked_shl(doublings.into()).unwrap_or(u32::MAX)).min(MAX_PAUSE)
     }
 
-    /// A fall within this time after the rise is a strike. `fall` checks pass before a fall is seen at all; and a service that
-    /// was held out for long has to prove itself for longer.
+    /// Returns the window after a recovery in which a failure counts as a strike.
+    ///
+    /// It includes the `fall` check intervals that are needed to detect a failure. A service that was held down for a
+    /// long time must also stay healthy for longer.
     fn soon(&self) -> Duration {
         let seen = self.rules.interval.saturating_mul(self.rules.fall.max(1).into());
         SOON.max(self.pause() * 2).saturating_add(seen)
     }
 
-    /// Time without results after which the checks count as broken.
+    /// Returns how long the checks may produce no results before they are considered broken.
     fn silence(&self) -> Duration {
         self.rules.interval.saturating_mul(u32::from(self.rules.fall.max(1)) + 1).saturating_add(LATE)
     }

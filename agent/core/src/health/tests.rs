@@ -11,7 +11,7 @@ fn at(seconds: u64) -> Time {
     Time::from_millis(seconds * 1000)
 }
 
-/// A service with a check a second, from second 0 on.
+/// A service that is checked once per second, starting at second 0.
 struct Service {
     health: Health,
     second: u64,
@@ -23,7 +23,8 @@ impl Service {
         Service { health: Health::new(RULES, at(0)), second: 0, changes: Vec::new() }
     }
 
-    /// Feeds `count` equal results; returns the changes that they brought, each with its second.
+    /// Feeds `count` identical results and returns the resulting transitions, each with the second in which it
+    /// occurred.
     fn see(&mut self, count: u64, ok: bool) -> Vec<(u64, Change)> {
         let known = self.changes.len();
         for _ in 0..count {
@@ -33,7 +34,8 @@ impl Service {
         self.changes[known..].to_vec()
     }
 
-    /// Healthy for `well` seconds, then unhealthy until that is noticed; returns the length of the pause in seconds.
+    /// Keeps the service healthy for `well` seconds, then fails it until the failure is detected. Returns the hold-down
+    /// time in seconds.
     fn fall_after(&mut self, well: u64) -> u64 {
         while !self.health.is_well() {
             self.see(1, true);
@@ -45,12 +47,12 @@ impl Service {
     }
 }
 
-/// Every state with every kind of result, at the last count without a change and at the first one with it.
+/// Covers every combination of state and result, both just below and at the threshold for a transition.
 #[test]
 fn transitions() {
     use Change::{Fell, Rose};
     use State::{Ill, Unknown, Well};
-    // The results before, the next result, the change that it brings, and the state after it.
+    // Columns: previous results, next result, expected transition, expected state.
     let table: &[(&[bool], bool, Option<Change>, State)] = &[
         (&[], true, Some(Rose), Well),
         (&[], false, None, Unknown),
@@ -80,26 +82,26 @@ fn transitions() {
 }
 
 #[test]
-fn a_first_fall_after_a_long_time_costs_no_pause() {
+fn no_hold_down_after_long_healthy_period() {
     let mut service = Service::new();
     assert_eq!(service.fall_after(64), 0);
     assert_eq!(service.see(2, true), [(67, Change::Rose)]);
 }
 
 #[test]
-fn each_fall_soon_after_the_rise_doubles_the_pause_up_to_five_minutes() {
+fn flapping_doubles_hold_down_up_to_five_minutes() {
     let mut service = Service::new();
     let pauses: Vec<u64> = (0..9).map(|_| service.fall_after(10)).collect();
     assert_eq!(pauses, [4, 8, 16, 32, 64, 128, 256, 300, 300]);
 }
 
 #[test]
-fn the_pause_shrinks_after_the_service_has_stayed_well() {
+fn hold_down_shrinks_while_service_stays_healthy() {
     let mut service = Service::new();
     for _ in 0..5 {
         service.fall_after(10);
     }
-    // After 64 s of pause, 131 healthy seconds remove a strike, and one second less adds one.
+    // After a 64 s hold-down, staying healthy for 131 s removes a strike, while 130 s adds one.
     assert_eq!(service.fall_after(131), 32);
     assert_eq!(service.fall_after(66), 64);
     assert_eq!(service.fall_after(130), 128);
@@ -108,7 +110,7 @@ fn the_pause_shrinks_after_the_service_has_stayed_well() {
 }
 
 #[test]
-fn who_is_held_out_rises_at_the_end_of_the_pause_without_another_check() {
+fn recovers_when_hold_down_ends_without_another_check() {
     let mut service = Service::new();
     for _ in 0..3 {
         service.fall_after(10);
@@ -123,7 +125,7 @@ fn who_is_held_out_rises_at_the_end_of_the_pause_without_another_check() {
 }
 
 #[test]
-fn who_is_ill_at_the_end_of_the_pause_stays_out() {
+fn failing_service_stays_unhealthy_after_hold_down() {
     let mut service = Service::new();
     service.fall_after(10);
     assert_eq!(service.see(3, true), []);
@@ -134,7 +136,7 @@ fn who_is_ill_at_the_end_of_the_pause_stays_out() {
 }
 
 #[test]
-fn a_service_whose_checks_fall_silent_is_ill() {
+fn becomes_unhealthy_when_checks_stop_reporting() {
     let mut service = Service::new();
     service.see(100, true);
     let deadline = service.health.next_deadline().unwrap();
@@ -147,7 +149,7 @@ fn a_service_whose_checks_fall_silent_is_ill() {
 }
 
 #[test]
-fn successes_before_a_silence_do_not_end_a_pause() {
+fn stale_successes_do_not_end_hold_down() {
     let mut service = Service::new();
     for _ in 0..6 {
         service.fall_after(10);
@@ -159,7 +161,7 @@ fn successes_before_a_silence_do_not_end_a_pause() {
 }
 
 #[test]
-fn a_late_result_tells_first_that_the_service_was_lost_sight_of() {
+fn late_result_reports_timeout_before_recovery() {
     let mut service = Service::new();
     service.see(100, true);
     service.second = 500;
@@ -167,7 +169,7 @@ fn a_late_result_tells_first_that_the_service_was_lost_sight_of() {
 }
 
 #[test]
-fn the_next_agent_goes_on_with_state_pause_and_strikes() {
+fn health_state_survives_restart() {
     let mut service = Service::new();
     service.see(10, true);
     let text = serde_json::to_string(&service.health).unwrap();
@@ -178,7 +180,7 @@ fn the_next_agent_goes_on_with_state_pause_and_strikes() {
     assert_eq!(service.see(2, false), []);
     assert_eq!(service.see(1, false), [(203, Change::Fell)]);
 
-    // Results of the earlier check do not count towards the next change.
+    // Results from the previous check do not count towards the next transition.
     service.see(1, true);
     service.health = service.health.clone().continued(RULES, at(204));
     assert_eq!(service.see(1, true), []);
@@ -186,7 +188,7 @@ fn the_next_agent_goes_on_with_state_pause_and_strikes() {
 }
 
 #[test]
-fn numbers_at_their_limits_overflow_nothing() {
+fn extreme_values_do_not_overflow() {
     let rules = Rules { interval: Duration::from_secs(3600), fall: 0, rise: u8::MAX };
     let mut health = Health::new(rules, Time(0));
     for hour in 1..3000 {
@@ -198,10 +200,10 @@ fn numbers_at_their_limits_overflow_nothing() {
     assert!(health.clone().checked(Time(u64::MAX), true).is_some() || !health.is_well());
 }
 
-/// A model of the same rules, computed from the whole history instead of counters, in milliseconds.
+/// A reference model of the same rules that uses the full history instead of counters. Times are in milliseconds.
 struct Model {
     history: Vec<bool>,
-    /// Changes, each with its time.
+    /// Transitions with their timestamps.
     changes: Vec<(u64, Change)>,
     strikes: u32,
 }
@@ -255,9 +257,9 @@ impl Model {
 }
 
 proptest! {
-    /// Runs of equal results of random lengths, short and long.
+    /// Feeds short and long runs of identical results, with random lengths.
     #[test]
-    fn behaves_like_the_model(runs in proptest::collection::vec((1_u64..12, 0_u64..200, any::<bool>()), 1..60)) {
+    fn matches_reference_model(runs in proptest::collection::vec((1_u64..12, 0_u64..200, any::<bool>()), 1..60)) {
         let mut health = Health::new(RULES, Time(0));
         let mut model = Model { history: Vec::new(), changes: Vec::new(), strikes: 0 };
         let (mut now, mut ok) = (0, true);
@@ -270,14 +272,14 @@ proptest! {
         }
     }
 
-    /// With any results at any times, a service rises only after `rise` successes and never within its pause, falls only
-    /// after `fall` failures or a silence, and a pause has a bound.
+    /// For arbitrary results and timing, a service recovers only after `rise` successes and never while held down, it
+    /// fails only after `fall` failures or a timeout, and the hold-down time is bounded.
     #[test]
-    fn keeps_its_promises(steps in proptest::collection::vec((1_u64..40_000, proptest::option::weighted(0.9, any::<bool>())), 1..300)) {
+    fn invariants_hold_for_random_results(steps in proptest::collection::vec((1_u64..40_000, proptest::option::weighted(0.9, any::<bool>())), 1..300)) {
         let mut health = Health::new(RULES, Time(0));
         let (mut now, mut seen) = (0, Vec::new());
         for (gap, result) in steps {
-            // Mostly within the interval, sometimes far beyond.
+            // Most gaps are within the check interval, but some are much longer.
             now += if gap % 7 == 0 { gap } else { gap % 1500 };
             let (time, before) = (Time::from_millis(now), health.clone());
             let change = match result {

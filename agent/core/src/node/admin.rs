@@ -13,23 +13,23 @@ use crate::slice_states;
 use crate::time::Time;
 use crate::view::{Cluster, DefinitionId};
 
-/// The core's part of another definition.
+/// The parts of a staged config that the core needs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Staged {
-    /// The part that all hosts have in common.
+    /// The settings shared by all hosts.
     pub cluster: Cluster,
-    /// The connections that are followed.
+    /// Connection tracking settings.
     pub follow: Follow,
-    /// The services that take over traffic, each with the present services of that traffic.
+    /// Maps each service that takes over traffic to the current services that handle that traffic.
     #[serde(default)]
     pub sources: Sources,
 }
 
-/// Services, each with the services whose traffic it takes over.
+/// Maps each service to the services whose traffic it takes over.
 pub type Sources = BTreeMap<String, BTreeSet<String>>;
 
 impl Node {
-    /// Drains a service on this host, or all of them.
+    /// Drains one service on this host, or all services if `service` is `None`.
     pub(super) fn drain(&mut self, service: Option<String>) {
         let before = self.drained.clone();
         match service {
@@ -39,7 +39,8 @@ impl Node {
         self.admin_changed(before != self.drained);
     }
 
-    /// Resumes a service on this host, or all of them; with all, a host that leaves stays.
+    /// Resumes one service on this host, or all services if `service` is `None`. Resuming all services also cancels a
+    /// leave in progress.
     pub(super) fn resume(&mut self, service: Option<String>) {
         let before = self.drained.clone();
         match &service {
@@ -53,7 +54,7 @@ impl Node {
         self.admin_changed(stays || before != self.drained);
     }
 
-    /// Takes a health check's result: `why` the service is unhealthy, or `None`.
+    /// Records a health check result. `why` is the failure reason, or `None` if the service is healthy.
     pub(super) fn health(&mut self, service: String, why: Option<String>) {
         let ill = why.as_deref().map(|why| shortened(why, WHY_MAX));
         if self.cluster.service(&service).is_none() || self.ill.get(&service) == ill.as_ref() {
@@ -88,7 +89,7 @@ impl Node {
         !self.cluster.services.is_empty() && self.cluster.service_names().all(|s| self.drained.contains(s))
     }
 
-    /// Keeps another definition until all have it.
+    /// Stages a new config until all hosts have received it.
     pub(super) fn stage(&mut self, staged: Staged) {
         let before = self.staged_id();
         self.staged = (staged.cluster.definition != self.cluster.definition).then(|| Box::new(staged));
@@ -101,23 +102,29 @@ impl Node {
         self.staged.as_ref().map(|s| s.cluster.definition)
     }
 
-    /// The definition that waits for the others, and the hosts that do not have it yet.
+    /// Returns the staged config and the hosts that have not received it yet.
     pub fn staged(&self) -> Option<(DefinitionId, BTreeSet<String>)> {
         let id = self.staged_id()?;
         let peers = self.peers.values().filter(|p| p.alive && !has(&p.report, id));
         Some((id, peers.map(|p| p.report.host.clone()).collect()))
     }
 
-    /// Whether a host of another definition is on its way to ours, or we to its. When we have just changed, hosts with our
-    /// former definition follow, whether we have heard them say so or not: the host that changed first has.
+    /// Returns whether a host with a different config is about to switch to ours, or we are about to switch to its
+    /// config.
+    ///
+    /// Just after we have switched, hosts with our previous config are assumed to follow even if we have not heard that
+    /// from them, because the host that switched first has.
     pub(super) fn will_agree_on_definition(&self, report: &Report) -> bool {
         report.staged == Some(self.cluster.definition)
             || self.staged_id() == Some(report.definition)
             || self.left_definition.is_some_and(|(id, _)| id == report.definition)
     }
 
-    /// Changes to the staged definition if every living host has it; a joining host must have listened to know which hosts
-    /// live. The others follow the first host that changes at once: its report proves that all had the definition.
+    /// Switches to the staged config once every live host has it. A joining host must first finish listening, so that
+    /// it knows which hosts are live.
+    ///
+    /// As soon as one host has switched, the others follow immediately, because its report proves that all hosts had
+    /// the config.
     pub(super) fn try_to_change(&mut self, now: Time) {
         let Some((id, waiting)) = self.staged() else { return };
         let leads =
@@ -134,7 +141,7 @@ impl Node {
         if let Some(weight) = after.filter(|_| after != weight(&self.cluster)) {
             self.weight = weight;
         }
-        // No host follows one that joins: it may have changed before it has heard any other.
+        // Peers do not follow a joining host, because it may have switched before hearing from any of them.
         self.left_definition = self.serves().then_some((self.cluster.definition, self.last_step));
         slice_states::inherit(&mut self.held, &staged.sources, &staged.follow.services);
         if let Some(pending) = &mut self.pending {
@@ -145,7 +152,8 @@ impl Node {
         // The caller supplies the new config's generation.
         self.extras.remove(&self.me);
         self.connections.follow = staged.follow.clone();
-        // A service that is new takes nothing here if all were drained, or all those whose traffic it takes.
+        // A new service starts out drained if all services were drained, or if all services whose traffic it takes over
+        // were.
         let from = |s: &String| staged.sources.get(s).filter(|from| !from.is_empty());
         let was = |s: &&String| match before.contains(*s) {
             true => drained.contains(*s),
@@ -171,7 +179,7 @@ impl Node {
     }
 }
 
-/// Shortens a text to at most `bytes`, with an ellipsis for the rest.
+/// Truncates `text` to at most `bytes` bytes, replacing the remainder with an ellipsis.
 fn shortened(text: &str, bytes: usize) -> String {
     if text.len() <= bytes {
         return text.into();
@@ -190,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_reason_is_cut_between_characters_and_shows_it() {
+    fn truncates_long_reason_at_char_boundary() {
         assert_eq!(shortened("answered 503", 12), "answered 503");
         assert_eq!(shortened("answered 5030", 12), "answered …");
         assert_eq!(shortened("éééé", 6), "é…");

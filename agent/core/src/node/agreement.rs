@@ -1,4 +1,4 @@
-//! The view, and the hosts' agreement on it.
+//! Maintains the view and determines whether the hosts agree on it.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -10,22 +10,22 @@ use crate::report::{Part, Report};
 use crate::service::Mode;
 use crate::view::{Member, View, ViewId};
 
-/// Number of table sets kept, so that a host that flaps, or leaves and returns, costs no computation.
+/// Number of table sets to cache, so that nothing is recomputed when a host flaps or leaves and returns.
 const TABLES_KEPT: usize = 4;
 
-/// Ownership tables, the present ones first.
+/// Cache of ownership tables, with the current ones first.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tables {
-    /// The view that they were last computed for.
+    /// The view for which the tables were last computed.
     of: Option<ViewId>,
     kept: Vec<(Shares, BTreeMap<String, Table>)>,
 }
 
-/// The inputs of ownership: the members of a view without their incarnations.
+/// The input to the ownership calculation: the members of a view, ignoring their incarnations.
 type Shares = BTreeMap<String, Member>;
 
 impl Tables {
-    /// Drops all tables, for another definition.
+    /// Clears the cache after a config change.
     pub(super) fn forget(&mut self) {
         self.of = None;
         self.kept.clear();
@@ -37,8 +37,10 @@ impl Tables {
 }
 
 impl Node {
-    /// Moves to the view that follows from the living hosts, if it is another one. A joining host is a
-    /// member that owns nothing: it agrees, so that its later decisions build on the view.
+    /// Recomputes the view from the live hosts and switches to it if it has changed.
+    ///
+    /// A joining host is a member that owns no slices. It takes part in agreement so that its later decisions are based
+    /// on the view.
     pub(super) fn update_view(&mut self) {
         if !self.view_stale {
             return;
@@ -66,7 +68,7 @@ impl Node {
         self.outbox.tell_all();
     }
 
-    /// This host as a member of its own view.
+    /// Returns this host's entry in its own view.
     pub fn as_member(&self) -> Member {
         Member {
             incarnation: self.stamp.incarnation,
@@ -79,8 +81,10 @@ impl Node {
         }
     }
 
-    /// Updates the services of `mode: single` that this host holds. It begins to hold one when it accepts all slices, and stops
-    /// when it accepts none and another host is the owner. So the holder of a service never changes in the midst of a move.
+    /// Updates the set of `mode: single` services that this host holds.
+    ///
+    /// A host starts holding a service once it accepts all of its slices, and stops once it accepts none and another
+    /// host is the owner. As a result, the holder never changes in the middle of a move.
     pub(super) fn update_holds(&mut self) {
         if self.pending.is_some() {
             return;
@@ -103,7 +107,7 @@ impl Node {
         }
     }
 
-    /// Computes the tables of the present view, unless they are at hand.
+    /// Computes the tables for the current view, unless they are cached.
     pub(super) fn settle_tables(&mut self) {
         let Some(view) = self.view.as_ref().filter(|v| self.tables.of != Some(v.id)) else { return };
         self.tables.of = Some(view.id);
@@ -119,8 +123,9 @@ impl Node {
         }
     }
 
-    /// Whether every living host computes with our view and has answered our entry into it. A host of another
-    /// definition never has our view: it must hold no slices, and must know that we do.
+    /// Returns whether every live host uses our view and has acknowledged that we entered it.
+    ///
+    /// A host with a different config never shares our view. It must instead hold no slices and know that we do.
     pub(super) fn everyone_agrees(&self) -> bool {
         let Some(view) = &self.view else { return false };
         let entry = self.entry();
@@ -136,12 +141,12 @@ impl Node {
             })
     }
 
-    /// The number of the report whose answer proves that a host knows our entry into the view.
+    /// Returns the sequence number that a peer must acknowledge to prove that it knows we entered the view.
     pub(super) fn entry(&self) -> u64 {
         if self.broken(Broken::OldAnswers) { 0 } else { self.view_seq }
     }
 
-    /// Whether our view counts as a vote: it contains every host that we hear and that may hold slices.
+    /// Returns whether our view counts as a vote, which requires it to contain every live peer that may hold slices.
     pub(super) fn hears_nobody_outside(&self, view: &View) -> bool {
         let outside = |(name, peer): (&String, &super::Peer)| {
             peer.alive && peer.report.part() == Part::Serves && !view.members.contains_key(name)
@@ -150,7 +155,7 @@ impl Node {
     }
 }
 
-/// Another host as a member of our view.
+/// Builds a peer's view entry from its report.
 pub(super) fn member(report: &Report) -> Member {
     Member {
         incarnation: report.stamp.incarnation,

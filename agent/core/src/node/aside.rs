@@ -1,8 +1,9 @@
-//! A host in trouble stays aside until it has been sound for a while.
+//! Holds down a host with connectivity problems until it has been stable for a while.
 //!
-//! A host is in trouble if it hears no other host, or if the answers come too late for its lease. It joins and reports itself
-//! deaf, so no host waits for it, and it begins to listen when it is sound. The first pause is short. Each further trouble soon
-//! after doubles it, unless no other host serves.
+//! A host has a connectivity problem if it receives nothing from other hosts, or if acknowledgements arrive too late to
+//! renew its lease. It rejoins and reports itself as isolated so that no host waits for it, and starts listening once
+//! it is stable again. The first hold-down is short. Each further failure soon afterwards doubles it, unless no other
+//! host is serving.
 
 use core::time::Duration;
 
@@ -13,42 +14,43 @@ use crate::report::HostState;
 use crate::service::Service;
 use crate::time::{Time, Timing};
 
-/// Least number of heartbeats in a row for which a host must be sound.
+/// Minimum number of consecutive heartbeats for which a host must be stable.
 const RISE: u8 = 10;
-/// Pause after the second trouble.
+/// Hold-down time after the second failure.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
 
-/// Time for which a host in trouble assumes that a silent host still runs.
+/// How long a host with connectivity problems assumes that a silent peer is still running.
 const REMEMBERED: Duration = Duration::from_secs(20);
 
-/// A host must also be sound for a lease: clients' frames that other hosts have answered may still be on their way to it.
+/// Returns the hold-down rules. A host must also be stable for a full lease, because client frames that other hosts
+/// have already handled may still be in flight to it.
 fn rules(timing: &Timing) -> Rules {
     let lease = timing.lease.as_nanos() / timing.heartbeat.as_nanos().max(1);
     let rise = u8::try_from(lease).unwrap_or(u8::MAX).max(RISE);
     Rules { interval: (FIRST_PAUSE / u32::from(rise)).max(timing.heartbeat) / 2, fall: 1, rise }
 }
 
-/// The soundness of a host that has had no trouble yet.
+/// Returns the initial stability state of a host that has had no connectivity problems.
 pub(super) fn sound(timing: &Timing, now: Time) -> Health {
     Health::known(rules(timing), true, Time::default()).continued(rules(timing), now)
 }
 
 impl Node {
-    /// The other hosts that are not known to have gone. If they are silent, this host may be the one in trouble.
+    /// Returns the peers that are not known to be down. If they are silent, the fault may lie with this host.
     fn present(&self, now: Time) -> impl Iterator<Item = &Peer> {
         let may_live = |p: &&Peer| p.report.state != HostState::Left && !p.report.deaf;
         self.peers.values().filter(may_live).filter(move |p| now.since(p.heard) < REMEMBERED)
     }
 
-    /// Whether others answer this host's reports within `limit`: a majority, or all that are present.
+    /// Returns whether a majority, or all peers that may be running, acknowledge this host's reports within `limit`.
     fn is_answered_within(&self, now: Time, limit: Duration) -> bool {
         let in_time = |p: &Peer| p.basis.is_some_and(|basis| now.since(basis) <= limit);
         let mut present = self.present(now).peekable();
         self.is_majority(in_time) || present.peek().is_some() && present.all(in_time)
     }
 
-    /// Whether this host needs to know if machines outside the cluster answer it ([`super::Input::Reached`]): the hosts' answers
-    /// are missing or late.
+    /// Returns whether acknowledgements from peers are missing or late, so that this host needs to know whether it can
+    /// reach machines outside the cluster ([`super::Input::Reached`]).
     pub fn wants_answers(&self, now: Time) -> bool {
         self.cluster.hosts.len() > 1
             && self.phase != Phase::Left
@@ -56,23 +58,25 @@ impl Node {
             && !self.is_answered_within(now, self.answer_time())
     }
 
-    /// The peers that may be running and do not acknowledge this host in time, each with the time when it was last heard.
+    /// Returns the peers that may be running but do not acknowledge this host in time, each with the time when it was
+    /// last heard from.
     pub fn unresponsive_peers(&self, now: Time) -> impl Iterator<Item = (&str, Time)> {
         let is_late = move |p: &&Peer| p.basis.is_none_or(|basis| now.since(basis) > self.answer_time());
         self.present(now).filter(is_late).map(|p| (p.report.host.as_str(), p.heard))
     }
 
-    /// The last [`super::Input::Reached`], as long as it matters.
+    /// Returns the last [`super::Input::Reached`] result, if it is still relevant.
     pub fn reached(&self) -> Option<bool> {
         self.answered
     }
 
-    /// Whether this host serves and no peer is alive.
+    /// Returns whether this host is serving and no peer is alive.
     pub(super) fn serves_alone(&self) -> bool {
         self.serves() && !self.peers.values().any(|p| p.alive)
     }
 
-    /// Whether a peer is serving that may serve this service, passes its check and receives VIP traffic.
+    /// Returns whether some serving peer is allowed to run this service, passes its health check and receives VIP
+    /// traffic.
     pub fn peer_can_serve(&self, service: &str) -> bool {
         let Some(service) = self.cluster.service(service) else { return false };
         self.peers.values().filter(|p| p.alive).map(|p| &p.report).any(|report| {
@@ -83,7 +87,7 @@ impl Node {
         })
     }
 
-    /// Ends the damping of a host whose network has recovered, if it could serve a service that no peer can.
+    /// Ends the hold-down of a host whose network has recovered, if it could serve a service that no peer can.
     pub(super) fn end_damping_if_needed(&mut self, now: Time) {
         let is_needed = |service: &Service| {
             service.may_run_on(&self.cluster, &self.me)
@@ -97,38 +101,41 @@ impl Node {
         }
     }
 
-    /// Time limit for a prompt answer: two heartbeats, and half of one for the answer.
+    /// Returns the timeout for a timely acknowledgement: two heartbeat intervals, plus half an interval for the reply.
     fn answer_time(&self) -> Duration {
         self.timing.heartbeat * 5 / 2
     }
 
-    /// Takes whether machines outside the cluster answer this host; `None` if there are none to ask.
+    /// Records whether machines outside the cluster reply to this host. `None` means that there are none to probe.
     pub(super) fn take_answers(&mut self, answered: Option<bool>) {
         self.answered = answered;
         self.forget_answers(self.last_step);
     }
 
-    /// Drops the result of other machines unless the hosts' answers are late. A host that serves alone drops it too: no other
-    /// could take over, so it goes on when the router falls silent.
+    /// Discards the external probe result unless acknowledgements from peers are late.
+    ///
+    /// A host that serves alone also discards it. No other host could take over, so it keeps serving when the router
+    /// stops replying.
     fn forget_answers(&mut self, now: Time) {
         if self.serves_alone() || self.is_answered_within(now, self.answer_time()) {
             self.answered = None;
         }
     }
 
-    /// Records that an incarnation has ended because of trouble.
+    /// Records that an incarnation ended because of a connectivity problem.
     pub(super) fn was_in_trouble(&mut self, now: Time) {
         if !self.broken(Broken::NeverAside) {
             self.soundness.checked(now, false);
         }
     }
 
-    /// Continues the judgement in a new incarnation, where the time without one does not count as silence.
+    /// Carries the stability state over to a new incarnation. The gap between incarnations does not count as a check
+    /// timeout.
     pub(super) fn keep_soundness(&mut self, now: Time) {
         self.soundness = self.soundness.clone().continued(rules(&self.timing), now);
     }
 
-    /// Judges the soundness, at each heartbeat.
+    /// Updates the stability state. Called on every heartbeat.
     pub(super) fn judge_soundness(&mut self, now: Time) {
         self.forget_answers(now);
         let is_answered =
@@ -138,19 +145,21 @@ impl Node {
         self.soundness.checked(now, sound);
     }
 
-    /// Whether this host has been free of trouble for long enough.
+    /// Returns whether this host has had no connectivity problems for long enough.
     pub fn is_sound(&self) -> bool {
         self.answered != Some(false) && self.soundness.is_well()
     }
 
-    /// Whether this host must not begin to listen. It may where no other host serves, so that never all stay aside.
+    /// Returns whether this host is held down and must not start listening. The hold-down is waived if no other host is
+    /// serving, so that the hosts are never all held down at once.
     pub(super) fn stays_aside(&self, now: Time) -> bool {
         let proven = self.answered == Some(true);
         let others_serve = || self.present(now).any(|p| p.report.state.serves() && (p.alive || !proven));
         self.answered == Some(false) || !self.soundness.is_well() && others_serve()
     }
 
-    /// Whether neither enough hosts nor other machines answer this host any more.
+    /// Returns whether too few peers acknowledge this host and machines outside the cluster have stopped replying as
+    /// well.
     pub(super) fn is_unanswered(&self) -> bool {
         self.answered == Some(false)
     }
@@ -163,14 +172,14 @@ mod tests {
     use super::*;
     use alloc::vec::Vec;
 
-    /// Sets the age of the others' answers in ms, and the result of other machines.
+    /// Sets the age of the peers' acknowledgements in milliseconds, and the external probe result.
     fn answered(node: &mut Node, ago: u64, outside: Option<bool>) {
         node.peers.values_mut().for_each(|p| p.basis = Some(NOW - ms(ago)));
         node.take_answers(outside);
     }
 
     #[test]
-    fn a_host_wants_to_know_who_answers_it_when_the_others_do_not() {
+    fn requests_external_probe_when_acks_are_late() {
         for (a, c, wants) in [(250, 250, false), (250, 251, false), (251, 251, true)] {
             let mut node = host(&["a", "c"]);
             peer(&mut node, "a").basis = Some(NOW - ms(a));
@@ -181,13 +190,13 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_nobody_answers_ends_its_incarnation_and_who_is_alone_does_not() {
+    fn unreachable_host_ends_incarnation_unless_alone() {
         for (ago, outside, alive, ends) in [
             (500, Some(false), true, true),
             (500, Some(true), true, false),
             (500, None, true, false),
             (100, Some(false), true, false),
-            // The others died long ago, and now the router does.
+            // The peers failed long ago, and now the router fails too.
             (500, Some(false), false, false),
         ] {
             let mut node = host(&["a"]);
@@ -199,7 +208,8 @@ mod tests {
         }
     }
 
-    /// Time in ms until the host listens again, while `a` serves and answers in time, or has died and the router answers.
+    /// Returns the time in milliseconds until the host starts listening again. Either `a` is serving and acknowledges
+    /// in time, or `a` is down and the router replies.
     fn returns_after(node: &mut Node, serves: bool) -> u64 {
         let begun = node.last_step;
         for beat in 1..1000 {
@@ -222,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_in_trouble_again_and_again_returns_later_each_time_unless_nobody_serves() {
+    fn repeated_failures_extend_hold_down_unless_no_peer_serves() {
         let mut node = host(&["a"]);
         let mut returns = |serves| {
             let now = node.last_step;
@@ -235,9 +245,9 @@ mod tests {
         assert_eq!(after, [1000, 10_000, 20_000, 100]);
     }
 
-    /// If it stayed aside, the next host would lose its majority, and so on.
+    /// If this host were held down, the next host would lose its majority, and the failure would cascade.
     #[test]
-    fn a_lease_that_ends_beside_a_prompt_majority_is_no_trouble_of_this_host() {
+    fn lease_expiry_with_responsive_majority_causes_no_hold_down() {
         for (answered_ago, is_sound) in [(0, true), (800, false)] {
             let mut node = host(&["a", "c"]);
             (node.partition, node.lease.granted) = (super::super::Partition::Majority, Some(NOW));
@@ -248,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn with_a_long_lease_a_host_is_sound_for_as_long() {
+    fn hold_down_lasts_at_least_one_lease() {
         let mut node = host(&["a"]);
         node.timing.lease = ms(3000);
         node.was_in_trouble(NOW);
@@ -258,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_stays_aside_says_why() {
+    fn held_down_host_reports_reason() {
         let mut node = host(&["a"]);
         node.was_in_trouble(NOW);
         (node.phase, node.deaf) = (Phase::Joining { since: NOW }, true);

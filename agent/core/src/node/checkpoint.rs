@@ -1,9 +1,9 @@
-//! The checkpoint: state that outlives an agent, enough for the next one to continue the same incarnation.
+//! Checkpoints: the state that an agent saves so that the next agent can continue the same incarnation.
 //!
-//! If an agent starts while the lease of the last agent still runs in the kernel, its peers see a host that was silent
-//! for a moment. It keeps the incarnation, the view and the slices that the kernel accepts. It does not know its peers'
-//! answers. So it neither extends its lease nor acquires a slice before all peers have answered again. If they do not
-//! answer in time, the lease ends and a new incarnation begins.
+//! If an agent starts while the previous agent's lease is still valid in the kernel, its peers only see a host that was
+//! briefly silent. The new agent keeps the incarnation, the view and the slices that the kernel accepts. It does not
+//! know what its peers have acknowledged, so it neither renews its lease nor acquires slices until all peers have
+//! acknowledged it again. If they do not do so in time, the lease expires and a new incarnation starts.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -21,70 +21,71 @@ use crate::slice_states::SliceStates;
 use crate::time::{Time, Timing};
 use crate::view::{Cluster, DefinitionId, Member, View};
 
-/// Number of report numbers that are reserved at once. The checkpoint has the last of them, so that no number is used
-/// twice. Enough for a quarter of an hour of heartbeats.
+/// Number of report sequence numbers reserved at a time, enough for 15 minutes of heartbeats. The checkpoint stores the
+/// end of the range so that no number is reused.
 const NUMBERS: u64 = 10_000;
 
-/// Reason given for a service that was unhealthy when the agent was replaced.
+/// Reason given for a service that was unhealthy when the agent was restarted.
 const BEFORE_RESTART: &str = "it was ill when the agent was restarted";
 
-/// Parameters of a new host.
+/// Startup parameters of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Start {
-    /// Name of the host, one of `cluster.hosts`; a host that is not has weight 0.
+    /// Name of this host, normally one of `cluster.hosts`. A host that is not listed there has weight 0.
     pub host: String,
-    /// The MAC address of its service device.
+    /// The MAC address of the service interface.
     pub mac: [u8; 6],
-    /// The part of the definition that the hosts have in common.
+    /// The part of the config that is shared by all hosts.
     pub cluster: Cluster,
-    /// Durations of the protocol.
+    /// Protocol timing parameters.
     pub timing: Timing,
-    /// Policy for a cluster that falls apart. All hosts need the same one, so it belongs into the definition's digest.
+    /// Policy for network partitions. All hosts must use the same policy, so it must be included in the config digest.
     pub partition: Partition,
-    /// The connections that are followed.
+    /// Connection tracking settings.
     pub follow: Follow,
-    /// The number of its incarnation, unless it continues an earlier one. Greater than that of any earlier
-    /// incarnation; if peers know a greater one, the node picks its own beyond that.
+    /// The incarnation number to use, unless an earlier incarnation is resumed. It must exceed all earlier numbers. If
+    /// peers know of a higher number, the node picks one above that.
     pub incarnation: u64,
-    /// The present slice states of its kernel.
+    /// The slice states currently installed in the kernel.
     pub leftover: SliceStates,
-    /// End of the kernel's present lease.
+    /// When the kernel's current lease expires.
     pub lease_until: Option<Time>,
-    /// Checkpoint of the last agent on this boot.
+    /// The checkpoint saved by the previous agent during this boot.
     pub checkpoint: Option<Box<Checkpoint>>,
 }
 
 /// State that an agent saves for the next one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
-    /// The incarnation.
+    /// The incarnation number.
     pub incarnation: u64,
-    /// Upper bound of the incarnation's report numbers, exclusive.
+    /// Exclusive upper bound on the report sequence numbers used in this incarnation.
     pub seq_limit: u64,
-    /// The definition that the agent ran by.
+    /// The config that the agent was running with.
     pub definition: DefinitionId,
     /// The host's weight.
     pub weight: u8,
-    /// The services that its operator had drained.
+    /// The services that the operator had drained.
     pub drained: BTreeSet<String>,
-    /// The hosts of its view, itself included.
+    /// The members of the view, including this host.
     pub members: BTreeMap<String, Member>,
-    /// The last reports of hosts that had gone by then: gossip may repeat them.
+    /// Stamps of the last reports from hosts that were down, because gossip may deliver those reports again.
     pub gone: BTreeMap<String, Stamp>,
-    /// Slices whose connections have died with a host.
+    /// Slices whose connections were lost when a host failed.
     pub orphaned: Claims,
-    /// Time until which `orphaned` matters.
+    /// When `orphaned` expires.
     pub orphaned_until: Time,
-    /// The peers' answers: of all peers when the agent was replaced in order; otherwise of those that were silent, and so
-    /// bounded the lease no more.
+    /// The peers' acknowledgements. After a graceful restart this covers all peers. Otherwise it covers only the peers
+    /// that were silent and therefore no longer limited the lease.
     pub known: BTreeMap<String, Known>,
-    /// Time since the service device last received another host's frame, when the agent was replaced in order; otherwise zero.
+    /// After a graceful restart, the time since the service interface last received a frame from another host.
+    /// Otherwise zero.
     #[serde(default)]
     pub no_frame: Duration,
 }
 
 impl Node {
-    /// Whether this agent can continue the last agent's incarnation.
+    /// Returns whether this agent can continue the previous agent's incarnation.
     pub(super) fn can_resume(&self, now: Time, checkpoint: &Checkpoint, lease_until: Option<Time>) -> bool {
         checkpoint.definition == self.cluster.definition
             && checkpoint.members.contains_key(&self.me)
@@ -92,7 +93,7 @@ impl Node {
             && !self.broken(Broken::NoGuards)
     }
 
-    /// Continues the incarnation of the last agent.
+    /// Continues the previous agent's incarnation.
     pub(super) fn resume_from(&mut self, now: Time, checkpoint: Checkpoint, lease_until: Option<Time>) {
         let Checkpoint { incarnation, seq_limit, weight, drained, members, gone, known, .. } = checkpoint;
         self.orphans.resume(seq_limit, checkpoint.orphaned, checkpoint.orphaned_until);
@@ -120,7 +121,7 @@ impl Node {
             self.peers.insert(name, Peer::from_checkpoint(now, Arc::new(report), false, known));
         }
         (self.view_seq, self.whole_seq) = (seq_limit + 1, seq_limit + 1);
-        // The last agent may have heard a majority until now.
+        // The previous agent may have been in contact with a majority until just now.
         self.majority_heard = now;
         if members.len() < self.cluster.hosts.len() {
             self.checkpoint_unproven_until = Some(now + self.timing.expiry());
@@ -132,21 +133,22 @@ impl Node {
         self.note(Event::Resumed { incarnation });
     }
 
-    /// Whether a host may be serving that the checkpoint does not list, because it joined while no checkpoint could be written.
-    /// After an expiry that host has been heard, or its lease is over.
+    /// Returns whether a host may be serving that is missing from the checkpoint, because it joined while no checkpoint
+    /// could be written. After one expiry period, either that host has been heard from or its lease has expired.
     pub(super) fn may_have_missed_a_join(&mut self, now: Time) -> bool {
         self.checkpoint_unproven_until.take_if(|until| now >= *until);
         self.checkpoint_unproven_until.is_some() && !self.view_has_all()
     }
 
-    /// Whether this agent continues the incarnation of another, and has sent its first report within this time, of a lease at most.
+    /// Returns whether this agent resumed a previous agent's incarnation and sent its first report within the last
+    /// `time`, which must not exceed one lease.
     pub(super) fn has_resumed_within(&self, time: Duration) -> bool {
         let first = self.lease.first.unwrap_or(self.stamp.seq);
-        // Only such an agent begins beyond the numbers that a checkpoint has reserved.
+        // Only a resumed agent starts above the sequence numbers reserved by a checkpoint.
         first >= NUMBERS && self.lease.time_of(first).is_none_or(|at| self.last_step.since(at) < time)
     }
 
-    /// A report for a host of the checkpoint's view, without content that decisions rest on.
+    /// Builds a placeholder report for a member of the checkpoint's view. It contains nothing that decisions depend on.
     fn stand_in(&self, host: &str, member: &Member, heard: Stamp) -> Report {
         let state = if member.eligible { HostState::Serving } else { HostState::Leaving };
         let stamp = heard.max(Stamp { incarnation: member.incarnation, seq: 0 });
@@ -161,9 +163,9 @@ impl Node {
         gone.map(|(name, p)| (name.clone(), p.stamp)).collect()
     }
 
-    /// Saves the checkpoint for the next agent, before the report that depends on it goes out.
+    /// Saves the checkpoint for the next agent. This must happen before sending the report that depends on it.
     pub(super) fn save_checkpoint(&mut self) {
-        // Right after a change of definition a host may hear others outside its view: the next agent would miss them.
+        // Just after a config change, there may be live hosts outside the view, which the next agent would miss.
         let view =
             self.view.as_ref().filter(|v| self.phase == Phase::Serving && self.hears_nobody_outside(v));
         let Some(view) = view else {
@@ -190,18 +192,18 @@ impl Node {
         self.actions.push_back(Action::SaveCheckpoint(Some(checkpoint)));
     }
 
-    /// The checkpoint that was saved last.
+    /// Returns the most recently saved checkpoint.
     pub fn saved_checkpoint(&self) -> Option<Box<Checkpoint>> {
         self.saved_checkpoint.clone()
     }
 
-    /// The checkpoint for an agent that replaces this one right now: the saved one, with the peers' answers.
+    /// Returns the checkpoint for an immediate restart: the saved checkpoint plus the peers' acknowledgements.
     pub fn checkpoint(&self) -> Option<Box<Checkpoint>> {
         let checkpoint = self.saved_checkpoint.clone()?;
         Some(if self.broken(Broken::RestartForgets) { checkpoint } else { self.with_answers(checkpoint) })
     }
 
-    /// The same for an agent that comes back after a leave in which no host took over.
+    /// Returns the checkpoint for an agent that comes back after a leave in which no other host took over.
     pub(super) fn checkpoint_of_leave(&self) -> Option<Box<Checkpoint>> {
         let view = self.view.as_ref().filter(|view| self.hears_nobody_outside(view))?;
         Some(self.with_answers(Box::new(self.new_checkpoint(view))))
@@ -238,9 +240,11 @@ impl Node {
         }
     }
 
-    /// Peers whose silence lets the lease outlast their answers. The next agent must not ignore them: it may hear one again
-    /// that has taken over. The time of their answers does not matter any more. The next agent acknowledges their last
-    /// reports again, so they see when it will give them up.
+    /// Returns the peers that have been silent for so long that the lease no longer depends on their acknowledgements.
+    ///
+    /// The next agent must not ignore them, because it may hear again from one that has taken over. The time of their
+    /// acknowledgements no longer matters. The next agent acknowledges their last reports again, so that they can tell
+    /// when it will declare them down.
     fn silent(&self) -> BTreeMap<String, Known> {
         let is_silent = |p: &Peer| p.alive && self.last_step.since(p.heard) >= self.timing.silence();
         let silent = self.peers.iter().filter(|(_, p)| is_silent(p));
@@ -248,7 +252,7 @@ impl Node {
         silent.filter_map(|(name, p)| Some((name.clone(), known(p)?))).collect()
     }
 
-    /// Record of a peer whose answers are too old to bound a lease.
+    /// Returns the record for a peer whose acknowledgements are too old to limit a lease.
     fn long_ago(&self) -> Option<Known> {
         let never = Time::default();
         let known =

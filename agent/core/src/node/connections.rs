@@ -1,4 +1,4 @@
-//! Connections stay on their host while their slices move.
+//! Keeps established connections on their host while their slices move.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -13,28 +13,28 @@ use crate::slice_states::SliceStates;
 use crate::time::Time;
 use crate::view::Cluster;
 
-/// The connections that are followed, with their time limit.
+/// Specifies which services have their connections tracked, and for how long.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Recorded", into = "Recorded")]
 pub struct Follow {
-    /// The services whose connections the kernels know. Slices of other services move at once.
+    /// The services whose connections are tracked by the kernel. Slices of other services move immediately.
     pub services: BTreeSet<String>,
-    /// Those of them whose datagrams stay like connections. No datagram says that it begins a session, so a new owner takes
-    /// new sessions only when the other hosts have listed theirs.
+    /// The subset of services whose datagram sessions are treated like connections. A datagram does not indicate
+    /// whether it starts a session, so a new owner accepts new sessions only after the other hosts have listed theirs.
     pub sessions: BTreeSet<String>,
-    /// Time after which a moved slice is closed, even if connections still live there.
+    /// Time after which a moved slice is closed, even if it still has open connections.
     pub drain_timeout: Duration,
 }
 
-/// [`Follow`] in recordings, whose format has no place for another field.
+/// The representation of [`Follow`] in recordings, whose format has no room for another field.
 #[derive(Serialize, Deserialize)]
 struct Recorded {
-    /// The services, and those of [`Follow::sessions`] once more with [`SESSIONS`] before the name.
+    /// The service names. Those in [`Follow::sessions`] appear a second time, prefixed with [`SESSIONS`].
     services: BTreeSet<String>,
     drain_timeout: Duration,
 }
 
-/// No name of a service has this character.
+/// A prefix character that never occurs in a service name.
 const SESSIONS: char = '~';
 
 impl From<Follow> for Recorded {
@@ -58,11 +58,11 @@ impl From<Recorded> for Follow {
 /// Result of a conntrack scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConntrackScan {
-    /// When the scan began, on this host's clock.
+    /// When the scan started, according to this host's clock.
     pub at: Time,
-    /// Slices with living connections, our own and others'.
+    /// Slices that have open connections, whether they are owned by this host or by another.
     pub alive: Claims,
-    /// The remaining connections of moved slices.
+    /// The connections that remain in moved slices.
     pub left: Left,
 }
 
@@ -70,9 +70,9 @@ pub struct ConntrackScan {
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Connections {
     pub(super) follow: Follow,
-    /// Time since which the kernel accepts only connections, by service and slice.
+    /// For each service and slice, the time since which the kernel has accepted only established connections.
     since: BTreeMap<String, BTreeMap<u32, Time>>,
-    /// Slices that accept only connections, and have none left.
+    /// Slices that accept only established connections and have none left.
     pub(super) ended: Claims,
     pub(super) left: Left,
 }
@@ -86,12 +86,13 @@ impl Connections {
         self.follow.services.contains(service)
     }
 
-    /// Takes the new state of the kernel.
+    /// Updates the state after the kernel has applied new slice states.
     pub(super) fn settled(&mut self, now: Time, held: &SliceStates) {
         self.since.retain(|service, _| held.contains_key(service));
         self.ended.clear();
         for (service, held) in held {
-            // A slice that still gets new flows by relay cannot end; one that is relayed to another host can.
+            // A slice that still receives relayed new flows cannot finish draining, but one that is relayed to another
+            // host can.
             let closed = held.moving.or(&held.all_relaying()).minus(&held.accepted).minus(&held.incoming);
             let since = self.since.entry(service.clone()).or_default();
             since.retain(|&slice, _| closed.contains(slice));
@@ -104,11 +105,12 @@ impl Connections {
         }
     }
 
-    /// Takes a scan; returns whether a slice has ended.
+    /// Applies a scan result and returns whether any slice finished draining.
     fn scanned(&mut self, scan: &ConntrackScan, cluster: &Cluster) -> bool {
         self.left = scan.left;
         let lives = |service: &str, slice| of(&scan.alive, service).contains(slice);
-        // A host may begin connections of one service, such as transfers, as long as a client has one of another.
+        // A host may open connections for one service, such as data transfers, as long as a client is connected to a
+        // linked service.
         let goes_on = |service: &str, slice| {
             let companions =
                 cluster.service(service).into_iter().flat_map(|service| cluster.companions(service));
@@ -117,13 +119,13 @@ impl Connections {
         self.end(|service, slice, since| since < scan.at && !goes_on(service, slice))
     }
 
-    /// Ends slices that have been moving for too long; returns whether there was any.
+    /// Ends slices that have exceeded the drain timeout, and returns whether there were any.
     pub(super) fn forget(&mut self, now: Time) -> bool {
         let drain_timeout = self.follow.drain_timeout;
         self.end(|_, _, since| now.since(since) >= drain_timeout)
     }
 
-    /// Records the slices that have ended; returns whether any is new.
+    /// Marks the matching slices as ended, and returns whether any of them was not marked before.
     fn end(&mut self, has_ended: impl Fn(&str, u32, Time) -> bool) -> bool {
         let mut news = false;
         for (service, since) in &self.since {
@@ -134,7 +136,7 @@ impl Connections {
         news
     }
 
-    /// Time when the next slice has been moving for too long.
+    /// Returns when the next slice reaches the drain timeout.
     pub(super) fn deadline(&self) -> Option<Time> {
         let open = self.since.iter().flat_map(|(service, since)| {
             let ended = of(&self.ended, service);
@@ -145,13 +147,14 @@ impl Connections {
 }
 
 impl Node {
-    /// Slices that accept only connections, with the time since which they do. While there are any, the caller should scan
-    /// conntrack now and then, and feed the result ([`super::Input::Scanned`]).
+    /// Returns the slices that accept only established connections, each with the time when it entered that state.
+    /// While there are any, the caller should scan conntrack periodically and pass in the result
+    /// ([`super::Input::Scanned`]).
     pub fn moving(&self) -> &BTreeMap<String, BTreeMap<u32, Time>> {
         &self.connections.since
     }
 
-    /// Takes the result of a conntrack scan.
+    /// Handles the result of a conntrack scan.
     pub(super) fn scanned(&mut self, scan: &ConntrackScan) {
         let before = self.connections.left;
         self.moves_stale |= self.connections.scanned(scan, &self.cluster);

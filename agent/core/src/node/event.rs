@@ -1,4 +1,4 @@
-//! Events for the operator.
+//! Events reported to the operator.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -7,21 +7,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::view::ViewId;
 
-/// A decision or an observation, for the log and for the record.
+/// A decision or observation to be logged and recorded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Event {
-    /// An incarnation begins; the kernel accepts nothing.
+    /// A new incarnation started. The kernel accepts no traffic yet.
     Started {
-        /// Number of the incarnation.
+        /// The incarnation number.
         incarnation: u64,
     },
-    /// The host could take its share but must not.
+    /// The host is ready to take its share of the slices but is not allowed to.
     Holding {
         /// The reason.
         why: HoldReason,
     },
-    /// A host is heard for the first time, or again.
+    /// A peer was heard from for the first time, or has come back.
     HostAlive {
         /// The host's name.
         host: String,
@@ -35,154 +35,157 @@ pub enum Event {
         /// Time since its last report.
         silent_ms: u64,
     },
-    /// A host reports that it hears no other host any more, and holds nothing.
+    /// A peer reported that it is isolated from all other hosts and holds no slices.
     HostDeaf {
         /// The host's name.
         host: String,
     },
-    /// The host computes with another view.
+    /// This host switched to a new view.
     ViewChanged {
-        /// The view's name.
+        /// The view's ID.
         view: ViewId,
-        /// The hosts of the view.
+        /// The hosts in the view.
         hosts: Vec<String>,
     },
-    /// Every host of the view computes with it.
+    /// All hosts in the view have agreed on it.
     Agreed {
-        /// The view's name.
+        /// The view's ID.
         view: ViewId,
     },
-    /// Slices were added to and taken out of the kernel.
+    /// Slices were added to or removed from the kernel.
     SlicesMoved {
         /// Number of slices added.
         acquired: u32,
         /// Number of slices removed.
         released: u32,
-        /// Number of slices now.
+        /// Number of slices owned after the change.
         owned: u32,
     },
-    /// The kernel refused a change; it will be tried again.
+    /// The kernel rejected a change, which will be retried.
     KernelRefused,
-    /// This process did not run for longer than its lease lasts.
+    /// This process was stalled for longer than its lease.
     Stalled {
-        /// Time that it did not run.
+        /// Duration of the stall.
         gap_ms: u64,
     },
-    /// The peers did not confirm our heartbeats in time; the kernel has stopped accepting by itself.
+    /// The lease expired because the peers did not acknowledge our heartbeats in time. The kernel has stopped accepting
+    /// traffic on its own.
     LeaseLapsed,
-    /// The peers confirmed our heartbeats, but the kernel did not take the renewals in time, and has stopped accepting.
+    /// The peers acknowledged our heartbeats, but the lease renewals did not reach the kernel in time, so it has
+    /// stopped accepting traffic.
     Unrenewed,
-    /// The service device has received no frame of another host for too long; starting over.
+    /// The service interface has received no frames from other hosts for too long. This host is rejoining.
     Deaf,
-    /// Neither enough hosts nor machines outside the cluster answer this host any more; starting over.
+    /// Too few peers acknowledge this host, and machines outside the cluster do not reply either. This host is
+    /// rejoining.
     Unanswered,
-    /// A larger part of the cluster serves by another definition; starting over.
+    /// A larger group of hosts is serving with a different config. This host is rejoining.
     Outvoted {
-        /// The hosts of that part.
+        /// The hosts in that group.
         hosts: Vec<String>,
     },
-    /// Hosts that speak a newer version of the protocol serve too; starting over.
+    /// Hosts with a newer protocol version are also serving. This host is rejoining.
     NewerVersion {
         /// Names of the hosts.
         hosts: Vec<String>,
     },
-    /// A report with our name and a later incarnation was heard.
+    /// A report was received with our host name and a later incarnation.
     NameHeard {
-        /// The incarnation that was heard.
+        /// The incarnation in that report.
         incarnation: u64,
     },
-    /// The agent was restarted, and continues the incarnation of the last one.
+    /// The agent was restarted and resumed the previous agent's incarnation.
     Resumed {
-        /// Number of the incarnation.
+        /// The incarnation number.
         incarnation: u64,
     },
-    /// An operator has changed a host's weight or drained services.
+    /// An operator changed a host's weight or its set of drained services.
     Commanded {
-        /// The host; `None`: this one.
+        /// The affected host, or `None` for this host.
         host: Option<String>,
-        /// Its weight from now on.
+        /// The new weight.
         weight: u8,
         /// The services that are drained.
         drained: Vec<String>,
     },
     /// A service on a host has become unhealthy or healthy.
     Health {
-        /// The host; `None`: this one.
+        /// The affected host, or `None` for this host.
         host: Option<String>,
         /// The service.
         service: String,
-        /// Reason why the service is unhealthy; `None`: it is healthy.
+        /// The reason why the service is unhealthy, or `None` if it is healthy.
         ill: Option<String>,
     },
-    /// A host hands its slices over in order to leave.
+    /// A host is handing over its slices in order to leave the cluster.
     Leaving {
-        /// The host; `None`: this one.
+        /// The affected host, or `None` for this host.
         host: Option<String>,
     },
-    /// A host that was leaving stays.
+    /// A host cancelled its leave.
     Stays {
-        /// The host; `None`: this one.
+        /// The affected host, or `None` for this host.
         host: Option<String>,
     },
-    /// A host has gone in order.
+    /// A host left the cluster gracefully.
     Left {
-        /// The host; `None`: this one.
+        /// The affected host, or `None` for this host.
         host: Option<String>,
     },
-    /// Clients no longer reach this host, or reach it again.
+    /// This host stopped receiving VIP traffic, or started receiving it again.
     Sight {
-        /// Whether clients do not reach it.
+        /// Whether the host receives no VIP traffic.
         blind: bool,
     },
-    /// All hosts have the new definition; it is in force.
+    /// All hosts have received the new config, and it is now in effect.
     DefinitionChanged,
 }
 
-/// Reason why a host that could serve does not.
+/// The reason why a host that is able to serve is not serving.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "hold", rename_all = "snake_case")]
 pub enum HoldReason {
-    /// Not all configured hosts have been heard, and an expiry has not passed yet.
+    /// Some configured hosts have not been heard from, and the expiry period has not elapsed yet.
     Listening {
         /// Hosts that are missing.
         missing: Vec<String>,
     },
-    /// These hosts are heard, but have not confirmed our reports for long enough.
+    /// These hosts are alive but have not been acknowledging our reports for long enough.
     Unconfirmed {
         /// Names of the hosts.
         hosts: Vec<String>,
     },
-    /// These hosts run by another definition.
+    /// These hosts are running with a different config.
     Definition {
         /// Names of the hosts.
         hosts: Vec<String>,
     },
-    /// These hosts speak another version of the protocol, and take precedence.
+    /// These hosts use a different protocol version and take precedence.
     Version {
         /// Names of the hosts.
         hosts: Vec<String>,
     },
-    /// These hosts are heard, but use another secret, and no other host is heard.
+    /// The only hosts that we receive messages from use a different secret.
     Secret {
         /// Names of the hosts.
         hosts: Vec<String>,
     },
-    /// Too few of the configured hosts are heard to serve without the others (`partition: majority`).
+    /// Too few of the configured hosts are reachable to serve without the others (`partition: majority`).
     Minority {
         /// Hosts that are missing.
         missing: Vec<String>,
     },
-    /// The service device has no carrier.
+    /// The service interface has no carrier.
     NoLink,
-    /// No frame of another host has come in by the service device.
+    /// The service interface has received no frames from other hosts.
     Deaf,
-    /// Another machine uses our name.
+    /// Another machine is using our host name.
     NameTaken,
-    /// A machine answers for a shared address, and this host hears no host of its cluster that serves.
+    /// Another machine replies to probes for a VIP, and this host knows of no serving host in its own cluster.
     AddressTaken {
         /// The machine's MAC address.
         mac: [u8; 6],
     },
-    /// This host was in trouble, and has not been sound for long enough.
+    /// This host is held down because it had connectivity problems and has not been stable for long enough.
     Aside,
 }

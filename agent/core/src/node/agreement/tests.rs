@@ -14,7 +14,7 @@ fn says(peer: &mut Peer) -> &mut Report {
 }
 
 #[test]
-fn hosts_agree_when_all_that_live_know_of_our_view_and_have_it() {
+fn agreement_requires_all_live_hosts_to_confirm_view() {
     type Change = fn(&mut Peer);
     let cases: &[(&str, Change, bool)] = &[
         ("all agree", |_| {}, true),
@@ -37,7 +37,7 @@ fn hosts_agree_when_all_that_live_know_of_our_view_and_have_it() {
 }
 
 #[test]
-fn a_view_is_a_vote_if_no_other_host_is_heard_that_may_hold_slices() {
+fn view_counts_as_vote_only_without_serving_outsiders() {
     for (state, alive, votes) in [
         (HostState::Serving, true, false),
         (HostState::Joining, true, true),
@@ -54,18 +54,19 @@ fn a_view_is_a_vote_if_no_other_host_is_heard_that_may_hold_slices() {
 }
 
 #[test]
-fn only_what_was_said_since_a_view_was_entered_answers_it() {
+fn earlier_acks_do_not_confirm_new_view() {
     let mut node = host(&["a", "c"]);
     peer(&mut node, "c").alive = false;
     node.view_stale = true;
     node.update_view();
-    // The next report is the first one that has it.
+    // The next report is the first to contain the new view.
     assert_eq!((node.entry(), node.stamp.seq), (51, 50));
 }
 
-/// Whether a host holds a `mode: single` service, by the number of its 8 slices that it accepts, and their owner.
+/// Whether a host holds a `mode: single` service depends on the owner of its 8 slices and on how many of them the host
+/// accepts.
 #[test]
-fn a_service_of_one_host_is_held_from_the_last_slice_that_came_to_the_last_that_went() {
+fn single_mode_holder_changes_only_after_all_slices_move() {
     let cases = [
         (false, "b", 8, false, true),
         (false, "b", 7, false, false),
@@ -92,9 +93,9 @@ fn a_service_of_one_host_is_held_from_the_last_slice_that_came_to_the_last_that_
     }
 }
 
-/// Tables of many hosts are slow to compute.
+/// Computing the tables is slow when there are many hosts.
 #[test]
-fn a_host_that_starts_anew_or_returns_costs_no_computation() {
+fn reuses_cached_tables_when_host_restarts_or_returns() {
     let mut node = host(&["a", "c"]);
     let mut changes = |change: fn(&mut Peer)| {
         change(peer(&mut node, "a"));
