@@ -1,4 +1,4 @@
-//! The gossip socket, through which all datagrams between agents pass.
+//! The gossip socket, which carries all datagrams between agents.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -20,40 +20,43 @@ use super::peer_message::PeerMessage;
 use crate::config::secret::Key;
 use crate::util::clock;
 
-/// Size of the largest datagram over IPv4, in bytes.
+/// Maximum size of a UDP payload over IPv4, in bytes.
 pub const DATAGRAM_MAX: usize = 65_507;
 
-/// Size of the send buffer, in bytes. Datagrams to hosts that do not answer ARP wait there: three seconds of datagrams for each
-/// of 63, some 60 of 2 KiB (with the kernel's book-keeping) each.
+/// Send buffer size in bytes. Datagrams for hosts that do not respond to ARP stay in this buffer, so it must hold three
+/// seconds of traffic for each of 63 peers. That is about 60 datagrams per peer at 2 KiB each, including kernel
+/// overhead.
 const SEND_BUFFER: usize = 8 << 20;
 
-/// Size of the receive buffer, in bytes: room for some ten thousand small datagrams, which may flood in while the loop is busy.
+/// Receive buffer size in bytes. It holds about ten thousand small datagrams, in case a flood arrives while the event
+/// loop is busy.
 const RECEIVE_BUFFER: usize = 8 << 20;
 
-/// Limit of datagrams read in one turn, and pause before the next turn if more are waiting. A flood takes about half a processor
-/// at most, and the loop has its turn in between; ordinary rounds of the largest cluster are one turn.
+/// Maximum number of datagrams read per batch. If more are pending, the reader sleeps before the next batch, so a flood
+/// uses at most about half a CPU and the event loop can run in between. A normal round in the largest cluster fits in
+/// one batch.
 const TURN: usize = 512;
-/// Limit of bytes read in one turn: checking a large datagram takes as long as checking fifty small ones.
+/// Maximum number of bytes read per batch. Verifying one large datagram takes as long as verifying fifty small ones.
 const TURN_BYTES: usize = 1 << 20;
 const REST: Duration = Duration::from_millis(1);
 
-/// Least time between two greetings to a host. Any greeting leads to a handshake with the present run of the host, whatever
-/// datagram it answers, so a flood of old ones cannot delay the right one.
+/// Minimum interval between two greetings to a host. Any greeting starts a handshake with the host's current run,
+/// regardless of which datagram triggered it, so a flood of replayed datagrams cannot delay the handshake.
 const GREETING_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Limit of incoming messages that wait for the loop: more than a few rounds of the largest cluster. Beyond that the newest are
-/// dropped, which gossip repairs.
+/// Capacity of the queue of incoming messages for the event loop, enough for several rounds in the largest cluster.
+/// When it is full, new messages are dropped and gossip repairs the loss.
 const QUEUE: usize = 1024;
 
-/// Source address and content of a datagram.
+/// Source address and payload of a datagram.
 pub type Datagram = (SocketAddr, Vec<u8>);
 
-/// Result of an incoming datagram.
+/// An event produced by an incoming datagram.
 #[derive(Debug)]
 pub enum Incoming {
-    /// A message ([`super::exchange`]) sent by the named host, its own or a relayed one.
+    /// A message ([`super::exchange`]) that the named host either originated or relayed.
     Message(String, Vec<u8>),
-    /// A datagram of chitchat.
+    /// A chitchat datagram.
     Chitchat(Datagram),
     /// A datagram from this configured host failed authentication.
     Unauthenticated(String),
@@ -61,27 +64,27 @@ pub enum Incoming {
     PeerMessage(String, PeerMessage),
 }
 
-/// Numbers of datagrams, for the operator.
+/// Datagram counters shown to the operator.
 #[derive(Debug, Default)]
 pub struct Counts {
     /// Datagrams that were authentic and new.
     pub accepted: AtomicU64,
-    /// Datagrams that left this host.
+    /// Datagrams that were sent successfully.
     pub sent: AtomicU64,
-    /// Datagrams that did not leave: no room, no route.
+    /// Datagrams that could not be sent, for example because the buffer was full or there was no route.
     pub unsent: AtomicU64,
     /// Datagrams that failed authentication.
     pub forged: AtomicU64,
-    /// Genuine datagrams that came a second time or from a run that is over.
+    /// Authentic datagrams that were duplicates or came from an earlier run of the sender.
     pub replayed: AtomicU64,
-    /// Datagrams from addresses that no configured host has.
+    /// Datagrams from addresses that do not belong to a configured host.
     pub unknown: AtomicU64,
-    /// Genuine datagrams that this version cannot read.
+    /// Authentic datagrams that this version cannot decode.
     pub unreadable: AtomicU64,
 }
 
 impl Counts {
-    /// Returns all counts by name.
+    /// Returns all counters, keyed by name.
     pub fn list(&self) -> BTreeMap<String, u64> {
         let Counts { accepted, sent, unsent, forged, replayed, unknown, unreadable } = self;
         let all = [
@@ -97,28 +100,29 @@ impl Counts {
     }
 }
 
-/// The socket and its secrets.
+/// An authenticated UDP socket for gossip.
 pub struct GossipSocket {
     me: SocketAddr,
     socket: UdpSocket,
     authenticator: Mutex<Authenticator>,
-    /// Times that limit our reactions to datagrams, by their source address, which may be forged. Configured hosts only.
+    /// Rate limits for our responses to datagrams, keyed by source address, which may be spoofed. Only configured hosts
+    /// have an entry.
     limits: Mutex<HashMap<SocketAddr, Limits>>,
     peers: RwLock<HashMap<SocketAddr, String>>,
-    /// Last sender that is no configured host.
+    /// Address of the most recent sender that is not a configured host.
     stranger: Mutex<Option<SocketAddr>>,
-    /// Counts for the operator.
+    /// Datagram counters shown to the operator.
     pub counts: Counts,
 }
 
-/// Time of the last greeting to a host, and of the last report that it is unauthenticated.
+/// When a host was last greeted, and when it was last reported as unauthenticated.
 #[derive(Default)]
 struct Limits {
     greeted: Option<Time>,
     told: Option<Time>,
 }
 
-/// Whether the interval has passed since `last`, which is then set to the present time.
+/// Returns whether `interval` has elapsed since `last`. If so, sets `last` to the current time.
 fn may(last: &mut Option<Time>, interval: Duration) -> bool {
     let now = clock::now();
     let may = last.is_none_or(|at| now.since(at) >= interval);
@@ -129,8 +133,8 @@ fn may(last: &mut Option<Time>, interval: Duration) -> bool {
 }
 
 impl GossipSocket {
-    /// Binds `me`. The first of one or two keys is used with every host that accepts it. `peers` are the other configured hosts
-    /// by address.
+    /// Binds the socket to `me`. `keys` has one or two entries, and the first is used with every host that accepts it.
+    /// `peers` maps the other hosts' addresses to their names.
     pub async fn open(
         me: SocketAddr,
         keys: Vec<Key>,
@@ -138,7 +142,7 @@ impl GossipSocket {
         peers: HashMap<SocketAddr, String>,
     ) -> io::Result<Arc<Self>> {
         let socket = UdpSocket::bind(me).await?;
-        // Without the privilege for this the ordinary size must do.
+        // Forcing the buffer size requires a privilege. Without it, keep the default size.
         let _ = setsockopt(&socket, SndBufForce, &SEND_BUFFER);
         let _ = setsockopt(&socket, RcvBufForce, &RECEIVE_BUFFER);
         let authenticator = Mutex::new(Authenticator::new(keys, me, nonce));
@@ -148,9 +152,11 @@ impl GossipSocket {
         Ok(Arc::new(GossipSocket { me, socket, authenticator, limits, peers, stranger, counts }))
     }
 
-    /// Sends `body` to `to`; before a handshake a greeting goes in its place. Returns whether a datagram left.
+    /// Sends `body` to `to`, or a greeting instead if the handshake is not complete. Returns whether a datagram was
+    /// sent.
     ///
-    /// This host itself gets no datagram: chitchat takes an earlier agent at this address for another member.
+    /// Datagrams addressed to this host itself are discarded. They occur because chitchat treats an earlier agent at
+    /// this address as a separate member.
     pub fn send(&self, to: SocketAddr, kind: Kind, body: &[u8]) -> bool {
         if to == self.me {
             return false;
@@ -183,7 +189,7 @@ impl GossipSocket {
         self.peers.read().iter().map(|(at, host)| (host.clone(), authenticator.peer_secrets(*at))).collect()
     }
 
-    /// Sends `body` to one host or to all; returns whether any datagram left.
+    /// Sends `body` to one host, or to all hosts if `only` is `None`. Returns whether any datagram was sent.
     pub fn send_to_hosts(&self, only: Option<&str>, kind: Kind, body: &[u8]) -> bool {
         let mut left = false;
         for (&address, host) in &*self.peers.read() {
@@ -194,17 +200,17 @@ impl GossipSocket {
         left
     }
 
-    /// Returns the last sender that is no configured host.
+    /// Returns the address of the most recent sender that is not a configured host.
     pub fn stranger(&self) -> Option<SocketAddr> {
         *self.stranger.lock()
     }
 
-    /// Replaces the other hosts.
+    /// Replaces the set of peers.
     pub fn set_peers(&self, peers: HashMap<SocketAddr, String>) {
         *self.peers.write() = peers;
     }
 
-    /// Starts reading. The returned queue gets all genuine messages.
+    /// Spawns the receive task and returns a queue of all authentic messages.
     pub fn listen(self: &Arc<Self>) -> mpsc::Receiver<Incoming> {
         let (queue, incoming) = mpsc::channel(QUEUE);
         let this = Arc::clone(self);
@@ -222,7 +228,7 @@ impl GossipSocket {
         incoming
     }
 
-    /// Reads the waiting datagrams, up to a limit; returns whether that was all.
+    /// Reads pending datagrams up to the batch limit. Returns `true` if the socket was drained.
     fn turn(&self, buffer: &mut [u8], queue: &mpsc::Sender<Incoming>) -> bool {
         let mut bytes = 0;
         for _ in 0..TURN {
@@ -235,7 +241,7 @@ impl GossipSocket {
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return true,
-                // Errors of earlier sends (ICMP) and of memory do not stop the socket.
+                // ICMP errors from earlier sends and out-of-memory errors are not fatal for the socket.
                 Err(error) => tracing::debug!(%error, "gossip socket"),
             }
         }
@@ -256,7 +262,7 @@ impl GossipSocket {
                 Verified::New(kind, body) => {
                     self.counts.accepted.fetch_add(1, Ordering::Relaxed);
                     self.deliver((from, host), kind, body, queue);
-                    // The first genuine datagram of a run: an answer shows that it has arrived.
+                    // Acknowledge the first authentic datagram of a run, so that the peer knows it arrived.
                     (!met).then(|| authenticator.sign(from, Kind::Hello, &[]))
                 }
                 Verified::Greet => {
@@ -298,14 +304,14 @@ impl GossipSocket {
             }
         };
         match incoming {
-            // A full queue drops messages; the next heartbeat replaces them.
+            // If the queue is full, drop the message. The next heartbeat supersedes it.
             Some(incoming) => drop(queue.try_send(incoming)),
             None => drop(self.counts.unreadable.fetch_add(1, Ordering::Relaxed)),
         }
     }
 
-    /// Never waits: datagrams to hosts whose MAC address does not resolve fill the send buffer for seconds, and the loop must not
-    /// wait for them. A datagram without room is lost, as on a network.
+    /// Sends a datagram without blocking, and drops it if the send buffer is full. Datagrams for hosts whose MAC
+    /// address does not resolve can fill the buffer for seconds, and the event loop must not wait for them.
     fn put(&self, to: SocketAddr, datagram: &[u8]) -> bool {
         match self.socket.try_send_to(datagram, to) {
             Ok(_) => {

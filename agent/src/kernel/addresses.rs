@@ -1,4 +1,4 @@
-//! This machine's IP addresses, for callers without a runtime.
+//! Lists this machine's IP addresses without needing an async runtime.
 
 use std::io;
 use std::net::{IpAddr, UdpSocket};
@@ -10,14 +10,15 @@ pub fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
     v4.or(address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip())))
 }
 
-/// Returns the addresses of a device, or of all; none if they cannot be listed.
+/// Returns the addresses of the given interface, or of all interfaces if `None`. The result is empty if they cannot be
+/// listed.
 pub fn of(device: Option<&str>) -> impl Iterator<Item = IpAddr> {
     let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
     all.filter(move |it| device.is_none_or(|name| it.interface_name == name))
         .filter_map(|it| ip(&it.address?))
 }
 
-/// Opens a socket for datagrams to this address.
+/// Opens a UDP socket in the address family of `to`.
 pub fn socket_for(to: IpAddr) -> io::Result<UdpSocket> {
     UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })
 }

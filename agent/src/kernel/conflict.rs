@@ -1,7 +1,8 @@
-//! Does a machine outside this cluster use a shared address on the wire? If not, the cluster may announce the address.
+//! Duplicate address detection for the VIPs. The cluster may announce a VIP only if no machine outside the cluster uses
+//! it on the segment.
 //!
-//! The agent asks before it creates anything. Hosts of the cluster answer with the cluster MAC; any other MAC in an answer
-//! belongs to a machine outside it. While the agent runs, `daemon::probes::answers` asks.
+//! The agent runs this check before it creates anything. Cluster hosts reply with the cluster MAC, so a reply with any
+//! other MAC comes from a foreign machine. While the agent is running, `daemon::probes::answers` sends the probes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,26 +18,26 @@ use super::packet::PacketSocket;
 use super::packet_filter::{ADVERTISEMENT, arp_or_icmpv6};
 use crate::util::error::{Failure, Result};
 
-/// Probes for each address, and wait for answers to each. An answer takes a fraction of a millisecond on a wire; one probe may be
-/// lost.
+/// Number of probes per address, and how long to wait for replies to each. A reply takes a fraction of a millisecond on
+/// a LAN, but one probe may be lost.
 const PROBES: u32 = 2;
 const WAIT: Duration = Duration::from_millis(150);
-/// Bytes read of a frame.
+/// Maximum number of bytes read from each frame.
 const LENGTH: usize = 2048;
 
-/// Fails if a machine outside the cluster answers for one of the shared addresses. Returns the MAC address of a machine that
-/// answers with the cluster MAC.
+/// Fails if a machine outside the cluster responds for one of the VIPs. Otherwise returns the hardware address of a
+/// machine that responds with the cluster MAC, if there is one.
 pub async fn refuse_address_conflict(wanted: &Wanted) -> Result<Option<MacAddr>> {
     let holders = holders(wanted).await?;
     holders.other_machine(wanted).map_or(Ok(holders.with_cluster_mac), |what| Err(Failure::failed(what)))
 }
 
-/// Machines that answer for the shared addresses.
+/// The machines that respond to probes for the VIPs.
 #[derive(Debug, Default)]
 struct Holders {
-    /// MAC addresses outside the cluster, by shared address.
+    /// MAC addresses of machines outside the cluster, keyed by VIP.
     others: BTreeMap<IpAddr, MacAddr>,
-    /// Own MAC address of a machine that answers with the cluster MAC.
+    /// Hardware address of a machine that responds with the cluster MAC.
     with_cluster_mac: Option<MacAddr>,
 }
 
@@ -48,7 +49,8 @@ async fn holders(wanted: &Wanted) -> Result<Holders> {
     found.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(cannot)
 }
 
-/// Describes in a sentence the machine outside the cluster that answers for a shared address; an error if no probe can be sent.
+/// Returns a description of the foreign machine that responds for a VIP, if there is one. Returns an error if the
+/// probes cannot be sent.
 pub async fn other_machine(wanted: &Wanted) -> Result<Option<String>> {
     Ok(holders(wanted).await?.other_machine(wanted))
 }
@@ -64,7 +66,7 @@ impl Holders {
     }
 }
 
-/// Announces on the wire that the shared addresses are at the cluster MAC.
+/// Sends gratuitous ARP and unsolicited neighbour advertisements that map the VIPs to the cluster MAC.
 pub async fn announce(wanted: Wanted) -> Result<()> {
     let announce = move || {
         let socket = PacketSocket::open(if_nametoindex(wanted.device.as_str())?, 0)?;
@@ -73,12 +75,12 @@ pub async fn announce(wanted: Wanted) -> Result<()> {
         };
         wanted.vips.iter().filter_map(frame).try_for_each(|frame| socket.send(&frame))
     };
-    // Closing such a socket takes the kernel many milliseconds.
+    // Run on a blocking thread, because closing a packet socket takes the kernel many milliseconds.
     let announced = tokio::task::spawn_blocking(announce).await;
     announced.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(Failure::failed)
 }
 
-/// Sends the probes and collects the answers; blocks meanwhile.
+/// Sends the probes and blocks while collecting the replies.
 fn ask(wanted: &Wanted) -> io::Result<Holders> {
     let socket = open(if_nametoindex(wanted.device.as_str())?)?;
     let mut found = Holders::default();
@@ -91,11 +93,11 @@ fn ask(wanted: &Wanted) -> io::Result<Holders> {
     Ok(found)
 }
 
-/// Opens a socket for ARP and neighbour advertisements. Clients' frames must not reach it: they would crowd the answers out, and
-/// each would wake the reader.
+/// Opens a socket for ARP and neighbour advertisements. Client frames are filtered out, because they would crowd out
+/// the replies and each one would wake the reader.
 fn open(index: u32) -> io::Result<PacketSocket> {
     let program = arp_or_icmpv6(None, ADVERTISEMENT, LENGTH as u32);
-    // All protocols: such a socket receives frames before this host's own rules.
+    // An `ETH_P_ALL` socket receives frames before this host's own rules see them.
     PacketSocket::open_for(index, libc::ETH_P_ALL as u16, &program)
 }
 
@@ -129,10 +131,10 @@ mod tests {
     use super::super::discovery::reply;
     use super::*;
 
-    /// A reader that comes late finds only what had room in the socket.
+    /// A slow reader only sees the frames that fit in the socket buffer.
     #[test]
     #[ignore = "needs root"]
-    fn clients_do_not_crowd_out_the_answer_of_another_machine() {
+    fn client_traffic_does_not_crowd_out_conflict_replies() {
         let (other, asker) = (MacAddr([2, 0, 0, 0, 0, 9]), MacAddr([2, 0, 0, 0, 0, 1]));
         let answers_behind_clients = || {
             run("ip", &["link", "add", "near", "up", "type", "veth", "peer", "name", "far"])?;

@@ -1,4 +1,5 @@
-//! Fill of conntrack's table, which covers the whole host, and a check of the boot file for our rules.
+//! Monitors usage of the host-wide conntrack table, and checks the boot-time nftables file for a saved copy of our
+//! rules.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -12,26 +13,26 @@ use crate::observe::warnings::Warnings;
 use crate::util::error::Result;
 
 const EVERY: Duration = Duration::from_secs(1);
-/// Interval of reading the boot file, in checks of the table, and limit of what is read, in bytes.
+/// Number of table checks between reads of the boot file, and the maximum number of bytes read from it.
 const BOOT_FILE_EVERY: u64 = 60;
 const BOOT_FILE_MAX: u64 = 16 << 20;
-/// Fill of the table, in percent, from which on the agent warns, and below which the warning ends.
+/// Table usage, in percent, at which the warning is raised and below which it is cleared.
 const NEARLY_FULL: u64 = 90;
 const ROOM_AGAIN: u64 = 80;
 
-/// Keys of the two warnings: table nearly full, rules in the boot file.
+/// Keys of the warnings for a nearly full table and for rules in the boot file.
 const TABLE: &str = "conntrack";
 const BOOT_FILE: &str = "boot_file";
 /// File from which Debian's nftables.service loads its rules.
 const NFTABLES_CONF: &str = "/etc/nftables.conf";
 
-/// Reads the number of tracked connections and its limit; `None` where the kernel has no conntrack.
+/// Reads the current and maximum number of tracked connections. Returns `None` if the kernel has no conntrack.
 pub fn table() -> Option<Conntrack> {
     let read = |what| super::sysctl::read(&format!("net/netfilter/nf_conntrack_{what}")).ok().map(u64::from);
     Some(Conntrack { count: read("count")?, max: read("max")? })
 }
 
-/// Logs at the start the cost of following connections.
+/// Logs at startup that connection tracking is enabled and which services need it.
 pub fn tell(followed: &[String]) {
     if followed.is_empty() {
         return;
@@ -44,7 +45,8 @@ pub fn tell(followed: &[String]) {
     );
 }
 
-/// Checks the table and the boot file while the agent runs, in a thread of its own: the loop does not wait for a disk.
+/// Checks the table and the boot file periodically. It uses a separate thread so that the event loop never blocks on
+/// disk I/O.
 pub fn watch(warnings: Warnings) -> Result<()> {
     let checks = move || {
         for check in 0u64.. {
@@ -59,7 +61,7 @@ pub fn watch(warnings: Warnings) -> Result<()> {
     crate::util::runtime::thread("conntrack", checks).map(drop)
 }
 
-/// Reads an ordinary file up to the limit; never waits for the other end of a pipe.
+/// Reads a regular file up to the size limit. Does not block if the path is a FIFO.
 fn boot_text(path: &Path) -> io::Result<String> {
     let file = File::options().read(true).custom_flags(nix::libc::O_NONBLOCK).open(path)?;
     let mut text = String::new();
@@ -84,7 +86,7 @@ fn judge(table: Option<Conntrack>, warnings: &Warnings) {
     }
 }
 
-/// Whether a text for `nft -f` creates the table that the agent has on its device.
+/// Returns whether an `nft -f` script creates the agent's netdev table.
 fn holds_our_rules(text: &str) -> bool {
     let table = format!("table netdev {}", onemac_rules::TABLE);
     text.lines().any(|line| line.trim_start().strip_prefix(&table).is_some_and(|rest| !rest.starts_with('_')))
@@ -105,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_table_is_told_until_there_is_room_again() {
+    fn warns_about_full_table_until_usage_drops() {
         let warnings = Warnings::default();
         let told = |count| {
             judge(Some(Conntrack { count, max: 1000 }), &warnings);
@@ -123,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_boot_file_that_is_a_pipe_holds_nobody_up() {
+    fn reading_fifo_boot_file_does_not_block() {
         let path = tempfile::tempdir().unwrap();
         let path = path.path().join("file");
         nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();
@@ -134,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn every_table_of_the_agent_is_named_to_be_removed() {
+    fn boot_file_advice_lists_all_tables() {
         let warnings = Warnings::default();
         judge_boot_file(true, &warnings);
         let advice = warnings.list().remove(0).advice;
@@ -144,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn our_rules_are_found_in_a_boot_file() {
+    fn detects_our_rules_in_boot_file() {
         for (text, ours) in [
             ("#!/usr/sbin/nft -f\nflush ruleset\n\ntable inet filter {\n}\n", false),
             ("table inet filter {\n}\ntable netdev onemac {\n}\n", true),

@@ -1,4 +1,4 @@
-//! Ends the connections of servers on this host, as `ss -K` does (sock_diag(7)): both ends get an error at once.
+//! Resets the connections of local servers through sock_diag(7), like `ss -K`. Both endpoints get an error immediately.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -9,7 +9,7 @@ use nix::errno::Errno;
 use nix::libc::{AF_INET, AF_INET6, IPPROTO_TCP};
 use onemac_rules::{Protocol, Service, Wanted};
 
-/// Messages of linux/sock_diag.h and linux/netlink.h.
+/// Message types and flags from linux/sock_diag.h and linux/netlink.h.
 const SOCKETS: u16 = 20;
 const DESTROY: u16 = 21;
 const ERROR: u16 = 2;
@@ -17,19 +17,20 @@ const DONE: u16 = 3;
 const REQUEST: u16 = 0x01;
 const ACK: u16 = 0x04;
 const DUMP: u16 = 0x300;
-/// Length of the netlink header, and of a socket's identity (`inet_diag_sockid`), in bytes.
+/// Sizes of the netlink header and of a socket ID (`inet_diag_sockid`), in bytes.
 const HEADER: usize = 16;
 const IDENTITY: usize = 48;
-/// All states but closed, listening, and those in which the process has no socket any more.
+/// All TCP states except closed, listening, and those in which the process no longer has a socket.
 const STATES: u32 = 0xfff & !(1 << 6 | 1 << 7 | 1 << 10);
 
-/// Returns the services whose connections must end here now: they may have one host, and this one has just stopped to serve them.
+/// Returns the services whose local connections must be reset now, because they allow only one host at a time and this
+/// host has just stopped serving them.
 pub fn given_up<'a>(from: &'a [Service], to: &'a [Service]) -> impl Iterator<Item = &'a Service> {
     let had = move |now: &&Service| from.iter().any(|old| old.name == now.name && old.accepts());
     to.iter().filter(|now| now.cut && !now.accepts()).filter(had)
 }
 
-/// Ends all TCP connections that have a shared address and port of this service here; returns their number.
+/// Resets all local TCP connections on this service's VIPs and ports. Returns how many were reset.
 pub fn cut(wanted: &Wanted, service: &Service) -> io::Result<usize> {
     let vips = if service.vips.is_empty() { &wanted.vips } else { &service.vips };
     let has =
@@ -50,7 +51,7 @@ pub fn cut(wanted: &Wanted, service: &Service) -> io::Result<usize> {
         })?;
         for identity in found {
             match ask(&socket, (DESTROY, ACK), family, &identity, |_| {}) {
-                // It has ended by itself.
+                // The connection has already closed.
                 Err(error) if error.raw_os_error() == Some(Errno::ENOENT as i32) => {}
                 done => done.map(|()| count += 1)?,
             }
@@ -64,13 +65,13 @@ fn local_end(identity: &[u8; IDENTITY], family: i32) -> (IpAddr, u16) {
     address.copy_from_slice(&identity[4..20]);
     let address = match family {
         AF_INET => IpAddr::V4(Ipv4Addr::new(address[0], address[1], address[2], address[3])),
-        // A socket of IPv6 may have a connection of IPv4.
+        // An IPv6 socket may carry an IPv4 connection.
         _ => IpAddr::V6(Ipv6Addr::from(address)).to_canonical(),
     };
     (address, u16::from_be_bytes([identity[0], identity[1]]))
 }
 
-/// Sends a request (`inet_diag_req_v2`) and reads all answers.
+/// Sends an `inet_diag_req_v2` request and reads all replies.
 fn ask(
     socket: &Socket,
     (kind, flags): (u16, u16),

@@ -1,4 +1,5 @@
-//! Modes and settings of the devices below the shared one that cost clients their host although each device works.
+//! Detects modes and settings of the interfaces underneath the macvlan that keep clients from reaching their host, even
+//! though each interface is working.
 
 use std::fs;
 use std::path::Path;
@@ -6,20 +7,20 @@ use std::path::Path;
 use super::ethtool;
 use crate::control::messages::Warning;
 
-/// Directory in which the kernel lists the devices.
+/// The sysfs directory that lists network interfaces.
 const DEVICES: &str = "/sys/class/net";
 
-/// Type of a device, as far as it can harm clients.
+/// The settings of an interface that can affect clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Mode {
     name: String,
-    /// Mode of a bond, such as `balance-alb`.
+    /// Bonding mode, such as `balance-alb`.
     bond: Option<String>,
-    /// Whether the card itself hands frames to macvlan devices.
+    /// Whether the NIC delivers frames directly to macvlan interfaces.
     feeds_macvlans: bool,
 }
 
-/// Reads the modes of the service device and of the devices below it.
+/// Reads the modes of the service interface and its lower interfaces.
 fn read(service: &str) -> Vec<Mode> {
     let mut modes: Vec<Mode> = Vec::new();
     let mut names = vec![service.to_owned()];
@@ -33,7 +34,7 @@ fn read(service: &str) -> Vec<Mode> {
             below.filter_map(|file| Some(file.file_name().to_str()?.strip_prefix("lower_")?.to_owned()));
         let is_bridge = path.join("bridge").exists();
         if !is_bridge {
-            // The ports of a bridge also carry frames of other machines.
+            // Bridge ports are skipped because they also carry other machines' frames.
             names.extend(below);
         }
         let bond = fs::read_to_string(path.join("bonding/mode")).ok();
@@ -44,7 +45,7 @@ fn read(service: &str) -> Vec<Mode> {
     modes
 }
 
-/// Returns a warning for each harmful mode of the service device and of the devices below it.
+/// Returns a warning for each harmful mode on the service interface or its lower interfaces.
 pub fn present_faults(service: &str) -> Vec<Warning> {
     faults(&read(service))
 }

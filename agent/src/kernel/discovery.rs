@@ -1,4 +1,4 @@
-//! Frames of ARP and neighbour discovery: questions for an address, answers and announcements.
+//! Builds and parses ARP and neighbour discovery frames: requests, replies and announcements.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -17,17 +17,17 @@ use pnet::util::MacAddr as PnetMac;
 const ETHERNET: usize = 14;
 const ARP: usize = 28;
 const IPV6: usize = 40;
-/// Size of a solicitation without options, in bytes; that of an advertisement is the same.
+/// Size of a neighbour solicitation or advertisement without options, in bytes.
 const SOLICITATION: usize = 24;
-/// Types of the options with the link-layer addresses of the source and of the target (RFC 4861, 4.6.1).
+/// Option types for the source and target link-layer addresses (RFC 4861, 4.6.1).
 const SOURCE: u8 = 1;
 const TARGET: u8 = 2;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-/// Multicast group that no machine joins ("onemac").
+/// A multicast group that no machine joins. The group ID spells "onemac".
 const NOBODY: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0x6f6e, 0x656d, 0x6163);
 
-/// Builds the question for the holder of an address, without a sender address, so that no neighbour cache changes: an ARP probe
-/// (RFC 5227, 2.1.1), or a solicitation from the unspecified address (RFC 4862, 5.4.2).
+/// Builds an ARP probe (RFC 5227, 2.1.1) or a neighbour solicitation from the unspecified address (RFC 4862, 5.4.2). It
+/// has no sender IP address, so it does not change any neighbour cache.
 pub fn question(from: MacAddr, vip: IpAddr) -> Option<Vec<u8>> {
     match vip {
         IpAddr::V4(vip) => arp_request(from, (from, Ipv4Addr::UNSPECIFIED), vip),
@@ -35,10 +35,11 @@ pub fn question(from: MacAddr, vip: IpAddr) -> Option<Vec<u8>> {
     }
 }
 
-/// Sender or receiver of a question: MAC address and IP address.
+/// The MAC and IP address of a request's sender or receiver.
 pub type End = (MacAddr, IpAddr);
 
-/// Builds the question of a client with an address of its own: to all machines, or to `of`, the known holder.
+/// Builds an ARP request or neighbour solicitation from a client that has an IP address. It is unicast to `of` if the
+/// target's MAC is known, and broadcast or multicast otherwise.
 pub fn request((mac, own): End, asked: IpAddr, of: Option<MacAddr>) -> Option<Vec<u8>> {
     let mut frame = match (own, asked) {
         (IpAddr::V4(own), IpAddr::V4(asked)) => arp_request(mac, (mac, own), asked)?,
@@ -54,8 +55,8 @@ pub fn request((mac, own): End, asked: IpAddr, of: Option<MacAddr>) -> Option<Ve
     Some(frame)
 }
 
-/// Builds the answer to a question for a shared address, as the kernel gives it for this host's slices. `from` is the sender's
-/// own MAC address.
+/// Builds the reply to an ARP request or neighbour solicitation for a VIP, as the kernel would for this host's slices.
+/// `from` is the sender's own MAC address.
 pub fn reply(from: MacAddr, (vip, mac): (IpAddr, MacAddr), (asker, to): End) -> Option<Vec<u8>> {
     match (vip, to) {
         (IpAddr::V4(vip), IpAddr::V4(to)) => {
@@ -67,7 +68,7 @@ pub fn reply(from: MacAddr, (vip, mac): (IpAddr, MacAddr), (asker, to): End) -> 
             Some(frame)
         }
         (IpAddr::V6(vip), IpAddr::V6(to)) => {
-            // An asker without an address is answered through the all-nodes group (RFC 4861, 7.2.4).
+            // A request from the unspecified address is answered to the all-nodes group (RFC 4861, 7.2.4).
             let (to, flags) =
                 if to.is_unspecified() { (ALL_NODES, 0) } else { (to, NeighborAdvertFlags::Solicited) };
             let mut message = message(
@@ -86,8 +87,8 @@ pub fn reply(from: MacAddr, (vip, mac): (IpAddr, MacAddr), (asker, to): End) -> 
     }
 }
 
-/// Builds an unsolicited answer to the other hosts: if it does not arrive, answers to clients do not either. `own` is an address
-/// of the sender, so that the receiver's kernel ignores the frame.
+/// Builds an unsolicited test reply for the other hosts. If it does not arrive, replies to clients do not arrive
+/// either. `own` is one of the sender's addresses, so that the receiver's kernel ignores the frame.
 pub fn proof((from, own): End, vip: IpAddr, mac: MacAddr) -> Option<Vec<u8>> {
     let to = if vip.is_ipv6() { NOBODY.into() } else { own };
     let mut frame = reply(from, (vip, mac), (MacAddr([0xff; 6]), to))?;
@@ -95,7 +96,7 @@ pub fn proof((from, own): End, vip: IpAddr, mac: MacAddr) -> Option<Vec<u8>> {
     Some(frame)
 }
 
-/// Reads a question: the asker and the address asked for.
+/// Parses an ARP request or neighbour solicitation. Returns the sender and the target address.
 pub fn asked(frame: &[u8]) -> Option<(End, IpAddr)> {
     let ethernet = EthernetPacket::new(frame)?;
     let asker = MacAddr(ethernet.get_source().octets());
@@ -112,8 +113,8 @@ pub fn asked(frame: &[u8]) -> Option<(End, IpAddr)> {
     Some(((asker, ip.get_source().into()), Ipv6Addr::from(target).into()))
 }
 
-/// Builds the announcement that an address is at this MAC address: an ARP announcement (RFC 5227, 2.3), or an unsolicited
-/// advertisement (RFC 4861, 7.2.6). `from` is the sender's own MAC address.
+/// Builds an ARP announcement (RFC 5227, 2.3) or unsolicited neighbour advertisement (RFC 4861, 7.2.6) that maps `vip`
+/// to `mac`. `from` is the sender's own MAC address.
 pub fn announcement(from: MacAddr, vip: IpAddr, mac: MacAddr) -> Option<Vec<u8>> {
     match vip {
         IpAddr::V4(vip) => arp_request(from, (mac, vip), vip),
@@ -164,7 +165,8 @@ fn solicitation(from: MacAddr, vip: Ipv6Addr) -> Option<Vec<u8>> {
     icmpv6(from, (Ipv6Addr::UNSPECIFIED, solicited_node(vip)), &mut message)
 }
 
-/// Builds a solicitation or an advertisement, which have the same form, with one option: a link-layer address.
+/// Builds a neighbour solicitation or advertisement with a single link-layer address option. Both messages have the
+/// same layout.
 fn message(
     kind: Icmpv6Type,
     target: Ipv6Addr,
@@ -176,13 +178,14 @@ fn message(
     say.set_icmpv6_type(kind);
     say.set_flags(flags);
     say.set_target_addr(target);
-    // The length counts units of eight bytes.
+    // The option length is in units of eight bytes.
     message[SOLICITATION..][..2].copy_from_slice(&[option, 1]);
     message[SOLICITATION + 2..].copy_from_slice(&mac.0);
     Some(message)
 }
 
-/// Builds the frame for this message, with its checksum, to the Ethernet address of a multicast group (RFC 2464, 7).
+/// Fills in the ICMPv6 checksum and wraps the message in a frame addressed to the multicast group's Ethernet address
+/// (RFC 2464, 7).
 fn icmpv6(from: MacAddr, (sender, to): (Ipv6Addr, Ipv6Addr), message: &mut [u8]) -> Option<Vec<u8>> {
     let sum = icmpv6::checksum(&Icmpv6Packet::new(message)?, &sender, &to);
     MutableIcmpv6Packet::new(message)?.set_checksum(sum);
@@ -200,7 +203,7 @@ fn icmpv6(from: MacAddr, (sender, to): (Ipv6Addr, Ipv6Addr), message: &mut [u8])
     Some(frame)
 }
 
-/// Reads an answer: the announced address and its MAC address.
+/// Parses an ARP packet or neighbour advertisement. Returns the advertised IP and MAC address.
 pub fn answer(frame: &[u8]) -> Option<(IpAddr, MacAddr)> {
     let ethernet = EthernetPacket::new(frame)?;
     if ethernet.get_ethertype() == EtherTypes::Arp {
@@ -220,13 +223,15 @@ pub fn answer(frame: &[u8]) -> Option<(IpAddr, MacAddr)> {
     Some((advert.get_target_addr().into(), MacAddr(mac)))
 }
 
-/// Reads the link-layer address from the options of an advertisement. pnet's own parser panics at a length of 32 and more.
+/// Reads the target link-layer address from an advertisement's options. pnet's parser is not used because it panics on
+/// option lengths of 32 or more.
 fn target_mac(mut options: &[u8]) -> Option<[u8; 6]> {
     while let [kind, length, value @ ..] = options {
         if *kind == TARGET {
             return value.first_chunk().copied();
         }
-        // The length counts units of eight bytes, including these two; 0 would never end.
+        // The length is in units of eight bytes and includes the type and length fields. A length of 0 would loop
+        // forever.
         options = options.get(usize::from(*length) * 8..).filter(|_| *length > 0)?;
     }
     None
@@ -242,7 +247,7 @@ mod tests {
     const VIP4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 53);
 
     #[test]
-    fn a_probe_asks_without_a_sender_address() {
+    fn arp_probe_has_no_sender_address() {
         let frame = question(MINE, VIP4.into()).unwrap();
         let arp = ArpPacket::new(&frame[ETHERNET..]).unwrap();
         assert_eq!(arp.get_sender_proto_addr(), Ipv4Addr::UNSPECIFIED);
@@ -251,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_solicitation_goes_to_the_solicited_node_group() {
+    fn solicitation_targets_solicited_node_group() {
         let vip: Ipv6Addr = "2001:db8::53".parse().unwrap();
         let frame = question(MINE, vip.into()).unwrap();
         assert_eq!(frame[..6], [0x33, 0x33, 0xff, 0, 0, 0x53]);
@@ -260,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn an_announcement_names_the_address_and_the_cluster_mac() {
+    fn announcement_maps_vip_to_cluster_mac() {
         let cluster = MacAddr([2, 0xbf, 0, 0, 0, 1]);
         let vip6: Ipv6Addr = "2001:db8::53".parse().unwrap();
         for vip in [IpAddr::V4(VIP4), vip6.into()] {
@@ -284,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_asks_and_is_answered() {
+    fn request_and_reply_round_trip() {
         let (cluster, asker) = (MacAddr([2, 0xbf, 0, 0, 0, 1]), MacAddr([2, 0, 0, 0, 0, 7]));
         let ends = [("192.0.2.7", "192.0.2.53"), ("2001:db8::7", "2001:db8::53")];
         for (own, vip) in
@@ -305,14 +310,15 @@ mod tests {
             assert_eq!((answer(&proof), asked(&proof)), (Some((vip, cluster)), None));
             assert_eq!(proof[..12], [[0xff; 6], MINE.0].concat());
         }
-        // A machine that checks whether an address is free (RFC 4862, 5.4.2) receives the answer through the group of all nodes.
+        // A machine performing duplicate address detection (RFC 4862, 5.4.2) receives the reply through the all-nodes
+        // group.
         let vip: IpAddr = "2001:db8::53".parse().unwrap();
         let reply = reply(MINE, (vip, cluster), (asker, Ipv6Addr::UNSPECIFIED.into())).unwrap();
         assert_eq!(reply[..6], [0x33, 0x33, 0, 0, 0, 1]);
     }
 
     #[test]
-    fn answers_are_read() {
+    fn parses_arp_replies() {
         let mut frame = question(MINE, Ipv4Addr::new(192, 0, 2, 9).into()).unwrap();
         let mut arp = MutableArpPacket::new(&mut frame[ETHERNET..]).unwrap();
         arp.set_operation(ArpOperations::Reply);
@@ -324,11 +330,11 @@ mod tests {
     }
 
     #[test]
-    fn damaged_answers() {
+    fn malformed_frames_do_not_panic() {
         let vip: Ipv6Addr = "2001:db8::53".parse().unwrap();
         let mut advert = question(MINE, vip.into()).unwrap();
         advert[ETHERNET + IPV6] = Icmpv6Types::NeighborAdvert.0;
-        // With an option of eight bytes.
+        // Append an eight-byte option.
         advert[ETHERNET + 5] += 8;
         advert.extend([2, 1, 2, 0, 0, 0, 0, 9]);
         assert_eq!(answer(&advert), Some((vip.into(), MacAddr([2, 0, 0, 0, 0, 9]))));

@@ -1,31 +1,31 @@
-//! Offload settings of a network card, read by the old ioctl of ethtool, which needs no privilege.
+//! Reads a NIC's offload settings through the legacy ethtool ioctl, which requires no privileges.
 
 use std::os::fd::AsRawFd;
 
 use nix::libc;
 use socket2::{Domain, Socket, Type};
 
-/// Constants of linux/ethtool.h: the requests for the number of features, for their names and for their states; the set of
-/// names, and the length of a name.
+/// Constants from linux/ethtool.h. They are the commands that get the feature names, count and states, the ID of the
+/// feature name set, and the length of a name.
 const ETHTOOL_GSTRINGS: u32 = 0x1b;
 const ETHTOOL_GSSET_INFO: u32 = 0x37;
 const ETHTOOL_GFEATURES: u32 = 0x3a;
 const ETH_SS_FEATURES: u32 = 4;
 const ETH_GSTRING_LEN: usize = 32;
 
-/// Large receive offload: the card merges packets before the kernel sees them.
+/// Large receive offload, in which the NIC merges packets before the kernel sees them.
 pub const LRO: &str = "rx-lro";
-/// The card itself hands frames to macvlan devices.
+/// Layer 2 forwarding offload, in which the NIC delivers frames directly to macvlan interfaces.
 pub const TO_MACVLANS: &str = "l2-fwd-offload";
 
-/// Whether a feature of the card, by its name in `ethtool -k`, is on; `false` if the card does not say.
+/// Returns whether a NIC feature, named as in `ethtool -k`, is enabled. Returns `false` if the NIC does not report it.
 pub fn is_on(device: &str, feature: &str) -> bool {
     state(device, feature).unwrap_or(false)
 }
 
-/// Returns the state of a feature; none if the kernel does not know it.
+/// Returns the state of a feature, or `None` if the kernel does not know the feature.
 fn state(device: &str, feature: &str) -> Option<bool> {
-    // Command, reserved word, mask of sets in two words, size of the set.
+    // The fields are the command, a reserved word, the two-word set mask and the size of the set.
     let mut info = [ETHTOOL_GSSET_INFO, 0, 0, 0, 0];
     let (low, high) = if cfg!(target_endian = "little") { (2, 3) } else { (3, 2) };
     (info[low], info[high]) = (1 << ETH_SS_FEATURES, 0);
@@ -37,7 +37,7 @@ fn state(device: &str, feature: &str) -> Option<bool> {
     let names: Vec<u8> = names[3..].iter().flat_map(|word| word.to_ne_bytes()).collect();
     let is_it = |name: &[u8]| name.split(|byte| *byte == 0).next() == Some(feature.as_bytes());
     let place = names.chunks(ETH_GSTRING_LEN).position(is_it)?;
-    // For 32 features each: the available, requested, active and fixed ones.
+    // Each block covers 32 features and has four bitmasks: available, requested, active and fixed.
     let blocks = count.div_ceil(32);
     let mut features = vec![0; 2 + blocks * 4];
     features[..2].copy_from_slice(&[ETHTOOL_GFEATURES, blocks as u32]);
@@ -45,12 +45,13 @@ fn state(device: &str, feature: &str) -> Option<bool> {
     Some(features.get(2 + place / 32 * 4 + 2)? >> (place % 32) & 1 == 1)
 }
 
-/// Sends a request, whose first word is the command; the kernel writes the answer into it. The request must have room for it.
+/// Sends an ethtool request whose first word is the command. The kernel writes the reply into `words`, which must be
+/// large enough for it.
 fn ask(device: &str, words: &mut [u32]) -> Option<()> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None).ok()?;
-    // SAFETY: all zeros is a valid value of this structure of numbers and pointers.
+    // SAFETY: `ifreq` contains only integers and raw pointers, so all zeros is a valid value.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-    // The last byte stays zero, which ends the name.
+    // Leave the last byte as the NUL terminator.
     let room = request.ifr_name.len() - 1;
     request
         .ifr_name
@@ -58,7 +59,8 @@ fn ask(device: &str, words: &mut [u32]) -> Option<()> {
         .zip(device.bytes().take(room))
         .for_each(|(to, byte)| *to = byte as libc::c_char);
     request.ifr_ifru.ifru_data = words.as_mut_ptr().cast();
-    // SAFETY: the socket is open; the request and the words live through the call, and the sizes in them are those of the words.
+    // SAFETY: the socket is open, `request` and `words` outlive the call, and the sizes in the request match the length
+    // of `words`.
     let answered = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) } == 0;
     answered.then_some(())
 }
@@ -68,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn features_of_the_loopback_device_are_known_by_name() {
+    fn reads_loopback_features_by_name() {
         assert_eq!(state("lo", "loopback"), Some(true));
         assert_eq!(state("lo", LRO), Some(false));
         assert_eq!(state("lo", TO_MACVLANS), Some(false));

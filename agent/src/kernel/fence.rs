@@ -1,11 +1,14 @@
-//! The second fence: two tc filters on each macvlan interface, which keep a host harmless while it has no nftables rules.
+//! The secondary fence, which consists of two tc filters on each macvlan interface. They keep a host from disrupting
+//! the cluster while its nftables rules are missing.
 //!
-//! `nft flush ruleset` removes the slice lookup and the rewriting of the source MAC address. Without the fence, the host would
-//! then accept and reset the clients of all other hosts, and its frames would teach the switch a port for the cluster MAC.
+//! `nft flush ruleset` removes the slice lookup and the source MAC rewrite. Without the fence, the host would then
+//! accept and reset the connections of every other host's clients, and the switch would learn a port for the cluster
+//! MAC from its frames.
 //!
-//! The filters have no state, so they work whether the agent runs, hangs or is dead. While the rules are in place the filters
-//! drop nothing: the rules hand accepted packets to the service interface, and rewrite the source address before tc sees a
-//! frame. The filters are classic BPF, which needs no privilege beyond `CAP_NET_ADMIN`, and they vanish with the interface.
+//! The filters are stateless, so they work even if the agent has hung or crashed. They drop nothing while the rules are
+//! in place, because the rules pass accepted packets to the service interface and rewrite the source address before tc
+//! sees a frame. The filters are classic BPF, which requires only `CAP_NET_ADMIN`, and they are removed together with
+//! the interface.
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption};
@@ -17,7 +20,7 @@ use rtnetlink::packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE
 use super::link::Links;
 use super::packet_filter::{ADVERTISEMENT, ICMPV6, SOLICITATION};
 
-/// Attributes of linux/pkt_cls.h for a classic program: its length and its instructions.
+/// Attributes from linux/pkt_cls.h for the length and instructions of a classic BPF program.
 const TCA_BPF_OPS_LEN: u16 = 4;
 const TCA_BPF_OPS: u16 = 5;
 /// `TC_ACT_UNSPEC`, which lets later filters decide, and `TC_ACT_SHOT`.
@@ -33,8 +36,8 @@ pub(super) enum Fence {
 }
 
 impl Links {
-    /// Attaches the filters to a macvlan interface with this MAC address. With `replace`, those of an earlier agent are
-    /// overwritten, because its version may differ.
+    /// Attaches the filters to a macvlan interface with this MAC address. If `replace` is set, filters left by a
+    /// previous agent are overwritten, since it may have been a different version.
     pub(super) async fn ensure_fence(&self, index: u32, mac: MacAddr, replace: bool) -> Result<Fence, Errno> {
         let flags = NLM_F_CREATE | if replace { NLM_F_REPLACE } else { NLM_F_EXCL };
         let mut found = Fence::Present;
@@ -82,13 +85,13 @@ fn filter(index: u32, hook: u16, program: &[Instruction]) -> RouteNetlinkMessage
     RouteNetlinkMessage::NewTrafficFilter(filter)
 }
 
-/// Drops frames whose source address the rules have not rewritten.
+/// Builds the filter that drops frames whose source address the rules have not rewritten.
 fn egress(mac: MacAddr) -> Vec<Instruction> {
     [from(mac, DROP).as_slice(), &[end(PASS)]].concat()
 }
 
-/// Drops the packets of clients. Passes ARP, neighbour discovery and multicast, and the replies to local clients, to which the
-/// rules give the interface's own address as their source.
+/// Builds the filter that drops client packets. It passes ARP, neighbour discovery and multicast. It also passes
+/// replies to local clients, whose source the rules set to the interface's own address.
 fn ingress(mac: MacAddr) -> Vec<Instruction> {
     let by_protocol = [
         load(libc::BPF_H, 12),
@@ -111,7 +114,7 @@ fn ingress(mac: MacAddr) -> Vec<Instruction> {
     [from(mac, PASS).as_slice(), &by_protocol].concat()
 }
 
-/// Ends the program with `action` for frames from this address.
+/// Builds instructions that return `action` for frames with this source address.
 fn from(MacAddr([a, b, c, d, e, f]): MacAddr, action: u32) -> [Instruction; 5] {
     [
         load(libc::BPF_W, 6),
@@ -129,7 +132,8 @@ fn load(size: u32, offset: u32) -> Instruction {
     instruction(libc::BPF_LD | size | libc::BPF_ABS, 0, 0, offset)
 }
 
-/// Skips `yes` instructions if the test of the loaded value holds, and `no` if not.
+/// Builds a conditional jump that skips `yes` instructions if the loaded value passes the test, and `no` instructions
+/// otherwise.
 fn jump(test: u32, value: u32, yes: u8, no: u8) -> Instruction {
     instruction(libc::BPF_JMP | test | libc::BPF_K, yes, no, value)
 }

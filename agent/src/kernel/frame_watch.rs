@@ -1,8 +1,10 @@
-//! The frame watch: whether frames of other machines arrive on the service device. A host that receives none must not serve.
+//! Monitors whether frames from other machines arrive on the service interface. A host that receives none must not
+//! serve.
 //!
-//! Reports of other hosts on that wire prove it. Only after a while without one does a thread open a tap and wait for any frame:
-//! a tap costs time for each frame that passes. Counters of the device would not do: rtnetlink reads them under a lock that
-//! others may hold for long, and they also count a host's own frames, which a switch sends back to the idle card of a bond.
+//! Normally, reports from other hosts on that segment are sufficient evidence. Only when none has arrived for a while
+//! does a thread open a packet socket and wait for any frame, because the socket adds overhead to every frame.
+//! Interface counters are not suitable. rtnetlink reads them under a lock that can be held for a long time, and they
+//! include the host's own frames, which a switch sends back to the idle NIC of a bond.
 
 use std::io;
 use std::sync::Arc;
@@ -23,49 +25,52 @@ use crate::observe::warnings::Warnings;
 use crate::util::clock;
 use crate::util::error::Result;
 
-/// Key of the warning that the thread cannot receive frames.
+/// Key of the warning raised when the thread cannot receive frames.
 const WARNING: &str = "frames";
 
 pub struct FrameWatch {
     heartbeat: Duration,
-    /// Time of the last frame of another machine, shared with the thread.
+    /// Time of the last frame from another machine. Shared with the listener thread.
     last: Arc<AtomicU64>,
-    /// Time from which on the next frame counts as news.
+    /// Earliest time at which the next frame is reported.
     due: Time,
     listener: Thread,
 }
 
-/// Silence after which the thread listens. Reports come once a heartbeat and may be a little late.
+/// Returns how long the link must be silent before the thread starts listening. Reports arrive once per heartbeat and
+/// may be slightly late.
 fn patience(heartbeat: Duration) -> Duration {
     heartbeat * 3 / 2
 }
 
 impl FrameWatch {
-    /// Time of the last frame of another machine, if there was one.
+    /// Returns the time of the last frame from another machine, if any.
     pub fn heard(&self) -> Option<Time> {
         Some(Time(self.last.load(Ordering::Relaxed))).filter(|at| *at > Time::default())
     }
 
-    /// Lets the thread listen if no frame has arrived for a while. Call it once a heartbeat.
+    /// Wakes the listener thread if no frame has arrived for a while. Call this once per heartbeat.
     pub fn look(&self, now: Time) {
         if now.since(Time(self.last.load(Ordering::Relaxed))) >= patience(self.heartbeat) {
             self.listener.unpark();
         }
     }
 
-    /// Notes a frame of another host; returns whether it counts as news, as one a heartbeat does.
+    /// Records a frame from another host. Returns whether it should be reported, which is true for one frame per
+    /// heartbeat.
     pub fn is_news(&mut self, now: Time) -> bool {
         self.last.store(now.0, Ordering::Relaxed);
         if now < self.due {
             return false;
         }
-        // On a fixed grid: a frame that comes a little early still counts.
+        // Advance on a fixed schedule so that a slightly early frame still counts.
         self.due = if now < self.due + self.heartbeat { self.due } else { now } + self.heartbeat;
         true
     }
 }
 
-/// Starts the thread that listens on the service device, which `path` names; the queue reports frames.
+/// Starts the thread that listens on the service interface given by `path`. The returned channel signals received
+/// frames.
 pub fn open(
     path: watch::Receiver<PathState>,
     heartbeat: Duration,
@@ -103,7 +108,7 @@ impl Listener {
                     }
                 }
                 Err(error) if is_gone(&error) => {}
-                // An agent that cannot listen must not conclude that the wire is silent.
+                // A failure to listen must not be mistaken for a silent link.
                 Err(error) => {
                     self.warnings.raise(
                         WARNING,
@@ -118,7 +123,8 @@ impl Listener {
         }
     }
 
-    /// Waits for a frame of another machine, until the device changes or a report of another host arrives.
+    /// Waits for a frame from another machine. Returns `false` if the interface changes or a report from another host
+    /// arrives first.
     fn await_frame(&self, index: u32, mac: [u8; 6]) -> io::Result<bool> {
         let socket = PacketSocket::open_for(index, libc::ETH_P_ALL as u16, &of_others(mac))?;
         let began = clock::now().0;
@@ -135,13 +141,13 @@ impl Listener {
     }
 }
 
-/// Whether the device has gone or is down, which the packet path reports.
+/// Returns whether the error means that the interface was removed or is down. The packet path reports those conditions.
 fn is_gone(error: &io::Error) -> bool {
     [Errno::ENODEV, Errno::ENXIO, Errno::ENETDOWN].iter().any(|e| error.raw_os_error() == Some(*e as i32))
 }
 
-/// Filter that takes one byte of each untagged incoming frame, except those with this host's own source address: a switch may
-/// send them back.
+/// Builds a filter that captures one byte of each untagged incoming frame. It excludes frames with this host's own
+/// source address, which a switch may send back.
 fn of_others(mac: [u8; 6]) -> [SockFilter; 10] {
     let [a, b, c, d, e, f] = mac;
     [

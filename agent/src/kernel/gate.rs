@@ -1,7 +1,7 @@
 //! Takes the macvlan interfaces down while the nftables rules cannot be installed.
 //!
-//! The thread that owns the rules does this itself, with one message to the kernel for each interface, and waits for no other
-//! thread. On a kernel without the second fence (`fence`), it also does so after every flush of the ruleset.
+//! The thread that owns the rules does this directly, with one netlink message per interface, so it never waits for
+//! another thread. On a kernel without the secondary fence (`fence`), it also does so after every ruleset flush.
 
 use std::fs::File;
 use std::io;
@@ -18,7 +18,7 @@ use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage, NetlinkPa
 
 use super::routes;
 
-/// Indices of the devices, and whether the agent took them down. Clones are the same gate.
+/// Tracks the interface indices and whether the agent has taken the interfaces down. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Gate(Arc<Mutex<State>>);
 
@@ -30,22 +30,22 @@ struct State {
 }
 
 impl Gate {
-    /// Replaces the list of devices.
+    /// Replaces the list of interfaces.
     pub fn stand_on(&self, devices: Vec<u32>) {
         self.0.lock().devices = devices;
     }
 
-    /// Whether the agent itself took the devices down.
+    /// Returns whether the agent itself took the interfaces down.
     pub fn is_shut(&self) -> bool {
         self.0.lock().is_shut
     }
 
-    /// Notes whether the interfaces have the tc filters of the second fence.
+    /// Records whether the interfaces have the tc filters of the secondary fence.
     pub fn set_fenced(&self, is_fenced: bool) {
         self.0.lock().is_fenced = is_fenced;
     }
 
-    /// Whether the interfaces may stay up while the rules are missing for a moment.
+    /// Returns whether the interfaces may stay up while the rules are briefly missing.
     pub fn is_fenced(&self) -> bool {
         self.0.lock().is_fenced
     }
@@ -54,8 +54,9 @@ impl Gate {
         self.0.lock().devices.clone()
     }
 
-    /// Takes the devices down and removes these IPv4 addresses from them, because the kernel answers on every other
-    /// device for IPv4 addresses of a device that is down. IPv6 addresses go by themselves. No error if a device is gone.
+    /// Takes the interfaces down and removes the IPv4 VIPs from them. Otherwise the kernel would keep responding for
+    /// those addresses on all other interfaces. IPv6 addresses are removed automatically. A missing interface is not an
+    /// error.
     pub fn close(&self, vips: &[IpAddr]) -> io::Result<()> {
         let v4 = vips.iter().filter_map(|vip| match vip {
             IpAddr::V4(vip) => Some(*vip),
@@ -73,7 +74,7 @@ impl Gate {
         closed
     }
 
-    /// Takes the devices down for a moment.
+    /// Takes the interfaces down temporarily.
     pub fn shut(&self) -> io::Result<()> {
         self.0.lock().is_shut = true;
         let mut shut = Ok(());
@@ -116,7 +117,7 @@ fn remove_address(index: u32, vip: Ipv4Addr) -> io::Result<()> {
     ask(RouteNetlinkMessage::DelAddress(message))
 }
 
-/// Descriptor to free when the process has no other left: the devices must go down all the same.
+/// A reserved file descriptor that is released if the process runs out, so that the interfaces can still be taken down.
 static SPARE: Mutex<Option<File>> = Mutex::new(None);
 
 fn socket() -> io::Result<Socket> {
@@ -130,7 +131,7 @@ fn socket() -> io::Result<Socket> {
     })
 }
 
-/// Sends one request to the kernel and waits for its answer.
+/// Sends one request to the kernel and waits for the acknowledgement.
 fn ask(what: RouteNetlinkMessage) -> io::Result<()> {
     let mut message = NetlinkMessage::from(what);
     message.header.flags = NLM_F_REQUEST | NLM_F_ACK;
@@ -157,14 +158,14 @@ mod tests {
 
     use super::*;
 
-    /// Index that no device has.
+    /// An interface index that does not exist.
     const NONE: u32 = 1_000_000;
 
-    /// A process without a free descriptor may have lost its rules as well.
+    /// A process that has run out of file descriptors may also have lost its rules.
     #[test]
     #[ignore = "needs root"]
     fn devices_go_down_without_a_free_descriptor() {
-        // The limit holds for a whole process, and other tests run in this one.
+        // The limit applies to the whole process, so rerun this test in a child process to avoid affecting other tests.
         const ALONE: &str = "ONEMAC_TEST_ALONE";
         if env::var_os(ALONE).is_none() {
             let test = "kernel::gate::tests::devices_go_down_without_a_free_descriptor";

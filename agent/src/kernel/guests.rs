@@ -1,4 +1,5 @@
-//! Guests beside the shared device: macvlan, macvtap and ipvlan devices of other programs on the service device.
+//! Finds guest interfaces, meaning macvlan, macvtap and ipvlan interfaces that other software has created on the
+//! service interface.
 
 use std::collections::BTreeSet;
 
@@ -14,12 +15,14 @@ use super::rtnl;
 use crate::util::error::Result;
 
 impl Links {
-    /// Returns the names of the guests' devices on this one. The kernel does not list those in other namespaces, but the device
-    /// listens to their MAC addresses; only an ipvlan has none of its own.
+    /// Returns the names of the guest interfaces on top of this interface. The kernel does not list those in other
+    /// namespaces, so they are detected by the MAC addresses that this interface listens for. That does not work for
+    /// ipvlan, which has no MAC address of its own.
     pub async fn beside_shared(&self, index: u32) -> Result<Vec<String>> {
         let links = self.all().await?;
         let known: BTreeSet<MacAddr> = links.iter().filter_map(|link| link.mac).collect();
-        // Such devices send frames to their own kind past the rules of the one below.
+        // These interface types exchange frames with their siblings directly, bypassing the rules on the parent
+        // interface.
         let kinds = [InfoKind::MacVlan, InfoKind::MacVtap, InfoKind::IpVlan, InfoKind::IpVtap].map(Some);
         let here = links.into_iter().filter(|it| it.lower == Some(index) && kinds.contains(&it.kind));
         let mut names: Vec<String> = here.map(|it| it.name).filter(|name| !is_agents_device(name)).collect();

@@ -15,7 +15,7 @@ pub(super) struct HostAddress {
     pub is_deprecated: bool,
 }
 
-/// Returns the addresses of one interface that are good as the source of new connections.
+/// Returns the addresses of an interface that are suitable as the source of new connections.
 pub(super) fn sources(addresses: &[HostAddress], interface: u32) -> Vec<IpAddr> {
     let good = addresses.iter().filter(|it| it.interface == interface && !it.is_deprecated);
     good.map(|it| it.address.addr()).collect()

@@ -1,9 +1,9 @@
-//! Inside devices: those of this host's own containers, virtual machines and VPN peers. A client behind them reaches no other
-//! host of the cluster, so it may use the shared addresses from any slice.
+//! Detects internal interfaces, which lead to this host's own containers, virtual machines and VPN peers. A client
+//! behind one cannot reach any other cluster host, so it may use the VIPs regardless of its slice.
 //!
-//! The rules drop packets from every device but the service device; this file opens them to inside devices and closes them again.
-//! A device of doubtful kind stays closed: this host would answer packets from a second network card without a slice and without
-//! a lease.
+//! The ruleset drops packets from every interface except the service interface. This module adds and removes exceptions
+//! for internal interfaces. An interface of uncertain type stays blocked, because otherwise this host could respond to
+//! packets from a second NIC without holding the slice or a lease.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -33,27 +33,28 @@ use crate::config::instance::names;
 use crate::observe::warnings::Warnings;
 use crate::util::error::Result;
 
-/// Wait for further notifications after the first one.
+/// How long to wait for more notifications after the first one.
 const GATHER: Duration = Duration::from_millis(20);
-/// Pause between two readings: at least this long, and this many times the last reading, for some hosts have a million routes.
+/// Minimum delay between two scans, as a fixed duration and as a multiple of the last scan's duration. Scans can be
+/// slow because some hosts have a million routes.
 const REST: Duration = Duration::from_millis(100);
 const REST_FACTOR: u32 = 20;
 
-/// Time after the start of the agent in which new routes and addresses still count as this host's network, whose loss is
-/// reported.
+/// Period after agent startup during which new routes and addresses are added to the baseline. Losing part of the
+/// baseline is reported.
 const COMING: Duration = Duration::from_secs(60);
-/// Limit of watched routers.
+/// Maximum number of routers to monitor.
 const NEXT_HOPS_MAX: usize = 4;
-/// Wait before a failed reading is repeated.
+/// Delay before retrying a failed scan.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Devices and addresses to which an inside device must have no connection.
+/// The interfaces and addresses that an internal interface must not be connected to.
 #[derive(Clone, Debug)]
 pub struct Outside {
-    /// Index and name of the service device.
+    /// Index and name of the service interface.
     pub service: u32,
     pub name: String,
-    /// The shared addresses.
+    /// The VIPs.
     pub shared: Vec<IpAddr>,
     /// Addresses of the cluster's hosts.
     pub hosts: Vec<IpAddr>,
@@ -62,28 +63,28 @@ pub struct Outside {
 #[derive(Clone, Debug, Default)]
 struct Facts {
     devices: Vec<Device>,
-    /// Networks reached without a gateway, by device.
+    /// Directly connected networks, each with its interface index.
     on_link: Vec<(u32, IpNet)>,
-    /// Devices with a default route, or a route through a gateway.
+    /// Interfaces that have a default route or a route through a gateway.
     ways_out: BTreeSet<u32>,
-    /// Devices of the default routes, by IP version.
+    /// Interfaces used by the default routes, per IP version.
     default: PerVersion<BTreeSet<u32>>,
-    /// Devices with a link-local address of IPv6.
+    /// Interfaces that have an IPv6 link-local address.
     link_local: BTreeSet<u32>,
     /// The IPv4 addresses, each with its interface.
     own_v4: Vec<(u32, IpAddr)>,
-    /// Gateways, each with the device that leads to it.
+    /// Gateways, each with the interface that leads to it.
     gateways: BTreeSet<(u32, IpAddr)>,
-    /// Devices on which other instances serve: they lead to several hosts.
+    /// Interfaces that other instances serve on, and which therefore lead to multiple hosts.
     of_others: BTreeSet<u32>,
 }
 
 impl Facts {
-    /// Asks the kernel through which interface it would reply to a distant IPv4 client.
+    /// Queries the kernel for the interface it would use to reply to a remote IPv4 client.
     async fn return_route(&self, handle: &Handle, outside: &Outside) -> Option<ReturnRoute> {
         let own =
             self.own_v4.iter().filter(|(index, _)| *index == outside.service).map(|(_, address)| address);
-        // Before the agent has started, the kernel refuses a VIP as source.
+        // The kernel rejects a VIP as the source until the agent has started, so also try the host's own addresses.
         let sources = outside.shared.iter().filter(|vip| vip.is_ipv4()).chain(own);
         let interfaces = reverse_path::interfaces_to_clients(handle, sources.copied().collect()).await;
         let other = self.devices.iter().find(|device| interfaces.contains(&device.index))?;
@@ -93,13 +94,14 @@ impl Facts {
             .then(|| ReturnRoute { interface: other.name.clone(), has_routed_clients })
     }
 
-    /// Returns the gateways on the service wire, at most [`NEXT_HOPS_MAX`].
+    /// Returns up to [`NEXT_HOPS_MAX`] gateways on the service network.
     fn next_hops(&self, outside: &Outside) -> Vec<IpAddr> {
         let hops = self.gateways.iter().filter(|(device, _)| *device == outside.service);
         hops.map(|(_, gateway)| *gateway).take(NEXT_HOPS_MAX).collect()
     }
 
-    /// Returns the ways by which answers to clients can leave; `None` while the service device has no carrier, and so no routes.
+    /// Returns the routes available for replies to clients. Returns `None` while the service interface has no carrier
+    /// and therefore no routes.
     fn ways(&self, outside: &Outside) -> Option<PerVersion<Ways>> {
         self.devices.iter().find(|device| device.index == outside.service && device.carrier)?;
         let has_network = |v4: bool| {
@@ -116,12 +118,12 @@ impl Facts {
     }
 }
 
-/// Returns the indices of the inside devices.
+/// Returns the indices of the internal interfaces.
 pub async fn devices(outside: &Outside) -> Result<BTreeSet<u32>> {
     Ok(judge(&read_facts(&rtnl::connect()?).await?, outside))
 }
 
-/// Warns once of routes that lose clients' requests.
+/// Checks the routes once and warns about any that cause client requests to be dropped.
 pub async fn check_routes(outside: &Outside, warnings: &Warnings) -> Result<()> {
     let handle = rtnl::connect()?;
     let route = read_facts(&handle).await?.return_route(&handle, outside).await;
@@ -129,13 +131,14 @@ pub async fn check_routes(outside: &Outside, warnings: &Warnings) -> Result<()> 
     Ok(())
 }
 
-/// Whether this host has a default route, on any device.
+/// Returns whether this host has a default route on any interface.
 pub async fn default_routes() -> Result<PerVersion<bool>> {
     let PerVersion { v4, v6 } = read_facts(&rtnl::connect()?).await?.default;
     Ok(PerVersion { v4: !v4.is_empty(), v6: !v6.is_empty() })
 }
 
-/// Keeps the rules open to the inside devices from now on. Warns of routes that lose clients' requests.
+/// Spawns a task that keeps the ruleset's list of internal interfaces up to date. It also warns about routes that cause
+/// client requests to be dropped.
 pub fn follow(
     mut outside: watch::Receiver<Outside>,
     now: BTreeSet<u32>,
@@ -150,14 +153,14 @@ pub fn follow(
     tokio::spawn(connection);
     let tell = netfilter.insider();
     tokio::spawn(async move {
-        // Changes before the subscription count as news.
+        // Start with a scan, to catch changes made before the subscription.
         let mut known = now;
         let (mut had, start) = (PerVersion::<Ways>::default(), Instant::now());
         loop {
             meanwhile(&mut news, tokio::time::sleep(GATHER)).await;
             let began = Instant::now();
             let apart_from = outside.borrow_and_update().clone();
-            // Reading causes no notifications; those that arrive meanwhile lead to the next reading.
+            // Scanning does not itself cause notifications, so any that arrive during it trigger another scan.
             let (read, more) = meanwhile(&mut news, read_facts(&handle)).await;
             let was_read = read.is_ok();
             let found = match read {
@@ -166,7 +169,7 @@ pub fn follow(
                     reverse_path.judge(&apart_from.name, route, &warnings);
                     if let Some(ways) = facts.ways(&apart_from) {
                         way_back.lead_by(facts.next_hops(&apart_from));
-                        // Routes and addresses may come a little later than the agent.
+                        // Routes and addresses may be configured shortly after the agent starts.
                         if start.elapsed() < COMING {
                             had = either(had, ways);
                         }
@@ -212,7 +215,7 @@ pub fn follow(
                     );
                 },
                 changed = outside.changed() => if changed.is_err() { return },
-                // On a quiet host the next notification may take days.
+                // Retry on a timer, because on a quiet host the next notification may be days away.
                 () = tokio::time::sleep(AGAIN), if !was_read => {}
             }
         }
@@ -220,7 +223,8 @@ pub fn follow(
     Ok(())
 }
 
-/// Waits, and empties the queue of notifications meanwhile, which would fill the memory; returns whether there were any.
+/// Awaits `wait` while draining the notification queue, which would otherwise grow without bound. Also returns whether
+/// any notifications arrived.
 async fn meanwhile<T>(news: &mut (impl Stream + Unpin), wait: impl Future<Output = T>) -> (T, bool) {
     let mut wait = pin!(wait);
     let (mut any, mut goes_on) = (false, true);
@@ -245,7 +249,7 @@ fn judge(facts: &Facts, outside: &Outside) -> BTreeSet<u32> {
     };
     let leads_nowhere_else = |device: &Device| match device.kind {
         Some(InfoKind::Veth | InfoKind::Tun | InfoKind::Wireguard) => true,
-        // A port that is a card or a tunnel leads to other machines.
+        // A bridge port that is a NIC or a tunnel leads to other machines.
         Some(InfoKind::Bridge) => facts
             .devices
             .iter()
@@ -284,7 +288,7 @@ async fn read_facts(handle: &Handle) -> Result<Facts> {
             note(&route, &mut facts);
         }
     }
-    // Link-local addresses alone reach no client.
+    // No client is reachable through link-local addresses alone.
     let is_link_local = |net: &IpNet| matches!(net, IpNet::V6(v6) if v6.addr().is_unicast_link_local());
     facts.link_local =
         facts.on_link.iter().filter(|(_, net)| is_link_local(net)).map(|(index, _)| *index).collect();
@@ -292,7 +296,7 @@ async fn read_facts(handle: &Handle) -> Result<Facts> {
     Ok(facts)
 }
 
-/// Returns the subnet of an address, or that of its peer.
+/// Returns the subnet of an address, or of its peer if it has one.
 fn subnet(message: &AddressMessage) -> Option<(u32, IpNet)> {
     let address = *attribute!(message.attributes, AddressAttribute::Address)?;
     Some((message.header.index, IpNet::new(address, message.header.prefix_len).ok()?.trunc()))
@@ -313,7 +317,7 @@ fn note(route: &RouteMessage, facts: &mut Facts) {
         .gateways
         .extend(hops.iter().filter_map(|hop| Some((hop.interface_index, gateway(&hop.attributes)?))));
     facts.gateways.extend(oif.first().copied().zip(gateway(&route.attributes)));
-    // Routes of other tables hold for some packets only.
+    // Only the main table counts, because routes in other tables apply to only some packets.
     let stands = !route.header.flags.intersects(RouteFlags::Dead | RouteFlags::Linkdown);
     let is_main = route.header.table == RouteHeader::RT_TABLE_MAIN;
     if route.header.destination_prefix_length == 0 && is_main && stands {
@@ -366,14 +370,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_comes_during_a_wait_does_not_pile_up() {
+    async fn notifications_are_drained_while_waiting() {
         let (tell, mut news) = tokio::sync::mpsc::unbounded_channel();
         let mut stream = pin!(futures_util::stream::poll_fn(|context| news.poll_recv(context)));
         let moment = || tokio::time::sleep(Duration::from_millis(20));
         assert_eq!(meanwhile(&mut stream, moment()).await, ((), false));
         (0..10_000).for_each(|n| tell.send(n).unwrap());
         assert_eq!(meanwhile(&mut stream, moment()).await, ((), true));
-        // On a busy machine emptying the queue takes more than a moment.
+        // On a busy machine, draining the queue can take several waits.
         while meanwhile(&mut stream, moment()).await.1 {}
         assert!(stream.next().now_or_never().is_none(), "all of it was taken");
         drop(tell);
@@ -381,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_of_containers_are_inside_and_cards_are_not() {
+    fn container_interfaces_are_internal_but_nics_are_not() {
         use InfoKind::*;
         for kind in [Veth, Tun, Wireguard, Bridge] {
             assert!(is_inside(&facts(Some(kind.clone()), &["172.17.0.1/16"])), "{kind}");
@@ -393,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_that_leads_to_others_is_outside() {
+    fn interface_reaching_other_machines_is_external() {
         let veth = |subnets: &[&str]| facts(Some(InfoKind::Veth), subnets);
         assert!(!is_inside(&veth(&[])), "nobody is there");
         assert!(!is_inside(&veth(&["172.17.0.1/16", "192.0.2.128/25"])), "the subnet of the service device");
@@ -411,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bridge_is_what_its_ports_are() {
+    fn bridge_is_classified_by_its_ports() {
         let mut bridge = facts(Some(InfoKind::Bridge), &["172.17.0.1/16"]);
         let port = |index, kind| Device { index, kind, master: Some(OTHER), ..Device::default() };
         bridge.devices.push(port(8, Some(InfoKind::Veth)));

@@ -21,14 +21,15 @@ use super::rtnl::{self, attribute, family, netlink_failure};
 use crate::config::instance::names;
 use crate::util::error::Result;
 
-/// The routing table of 0.2.0 for packets to other hosts.
+/// The routing table that 0.2.0 used for packets to other hosts.
 pub const TABLE: u32 = 7947;
-/// Its table for packets that stay on the host.
+/// The routing table that 0.2.0 used for packets that stay on this host.
 pub const HERE_TABLE: u32 = 7948;
 
 impl Links {
-    /// Makes the VIPs unreachable for local clients until [`Self::remove_legacy_routing`]. The old routes and the new nftables
-    /// rules together would send every packet to another host, which would reset the connections that live here.
+    /// Makes the VIPs unreachable for local clients until [`Self::remove_legacy_routing`] is called. Otherwise the old
+    /// routes combined with the new nftables rules would send every packet to another host, which would reset this
+    /// host's connections.
     pub(super) async fn hold_legacy_routes(&self, vips: &[IpAddr]) -> Result<()> {
         for vip in vips {
             let query = self.handle().route().get(rtnl::route_to(*vip)?).execute();
@@ -44,8 +45,9 @@ impl Links {
         Ok(())
     }
 
-    /// Removes the routes and rules of 0.2.0, except those that another instance still uses, and repairs the order of the
-    /// host's own rules. `follows_old_release` is known where that agent has removed its rules just before it executed this one.
+    /// Removes the routes and rules of 0.2.0, except those that another instance still uses, and restores the order of
+    /// the host's own rules. `follows_old_release` is set if a 0.2.0 agent removed its rules just before it executed
+    /// this binary.
     pub(super) async fn remove_legacy_routing(&self, follows_old_release: bool) -> Result<()> {
         let others = self.held_addresses().await?.into_iter().filter(|(_, link)| names().is_others(link));
         let others: Vec<IpAddr> = others.map(|(address, _)| address).collect();
@@ -69,7 +71,7 @@ impl Links {
         Ok(())
     }
 
-    /// Errors are ignored: another instance may be doing the same.
+    /// Removes a route and its neighbour entry. Errors are ignored because another instance may be doing the same.
     async fn remove_legacy_route(&self, vip: IpAddr, route: RouteMessage) {
         if let Some(interface) = attribute!(route.attributes, RouteAttribute::Oif) {
             let mut neighbour = NeighbourMessage::default();
@@ -101,7 +103,7 @@ impl Links {
             self.request(DelRule(rule.clone()), 0).await.map_err(failure)?;
         }
         for (rule, priority) in displaced(&rules, follows_old_release) {
-            // The copy comes first, so that the host is never without the rule.
+            // Add the copy before deleting the original so that the rule is never missing.
             self.request(NewRule(with_priority(rule, priority)), NLM_F_CREATE).await.map_err(failure)?;
             self.request(DelRule(with_priority(rule, 0)), 0).await.map_err(failure)?;
             tracing::warn!(
@@ -116,18 +118,19 @@ impl Links {
 /// Returns the rules that have landed at priority 0, each with the priority that the kernel would have given it.
 fn displaced(rules: &[RuleMessage], follows_old_release: bool) -> Vec<(&RuleMessage, u32)> {
     let at_zero = || rules.iter().filter(|rule| priority(rule) == 0);
-    // An administrator who puts a rule before the `local` rule adds that one again, which changes its protocol.
+    // An administrator who deliberately puts a rule before the `local` rule has to re-add the `local` rule, which
+    // changes its protocol.
     let was_moved = at_zero().skip(1).any(|rule| is_local(rule) && is_kernels(rule));
     if !(follows_old_release || was_moved || rules.iter().any(is_legacy)) {
         return Vec::new();
     }
-    // The kernel takes one less than the first priority after the `local` rule.
+    // By default, the kernel assigns one less than the first priority after the `local` rule.
     let next = rules.iter().map(priority).find(|priority| *priority > 0).unwrap_or(0);
     let foreign = at_zero().filter(|rule| !is_local(rule) && !is_legacy(rule));
     foreign.zip(1..).map(|(rule, n)| (rule, next.saturating_sub(n))).collect()
 }
 
-/// The kernel lists no priority where it is 0.
+/// Returns a rule's priority. The kernel omits the attribute when it is 0.
 fn priority(rule: &RuleMessage) -> u32 {
     attribute!(rule.attributes, RuleAttribute::Priority).copied().unwrap_or(0)
 }
@@ -155,8 +158,8 @@ fn is_legacy(rule: &RuleMessage) -> bool {
 mod tests {
     use super::*;
 
-    /// Returns the tables and new priorities of the rules that are moved. A rule is a priority, a table and whether its
-    /// protocol is `kernel`.
+    /// Returns the table and new priority of each moved rule. Each input rule is a tuple of priority, table and whether
+    /// its protocol is `kernel`.
     fn moved(first: &[(u32, u32, bool)], follows_old_release: bool) -> Vec<(u32, u32)> {
         let rule = |&(priority, table, is_kernels): &(u32, u32, bool)| {
             let mut rule = RuleMessage::default();
@@ -174,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn displaced_rules_get_the_priorities_that_the_kernel_would_have_chosen() {
+    fn displaced_rules_get_kernel_default_priorities() {
         let (local, first, second) = ((0, 255, true), (0, 100, false), (0, 101, false));
         let expected = [(100, 32_765), (101, 32_764)];
         assert_eq!(moved(&[(0, HERE_TABLE, true), (0, TABLE, true), local, first, second], false), expected);
@@ -183,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn deliberate_rules_at_priority_zero_stay() {
+    fn keeps_deliberate_priority_zero_rules() {
         assert_eq!(moved(&[(0, 255, true), (0, 100, false)], false), []);
         assert_eq!(moved(&[(0, 100, false), (0, 255, false)], false), []);
     }
