@@ -1,4 +1,4 @@
-//! Hosts that clients do not reach: all other hosts report them and serve their clients.
+//! Helpers for testing hosts that receive no VIP traffic. All other hosts must report them and take over their clients.
 
 use std::time::{Duration, Instant};
 
@@ -14,12 +14,14 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const EVERY: Duration = Duration::from_millis(100);
 
 impl Lab {
-    /// Keeps clients from some hosts by `begin`. Waits until every host reports these as blind, with the words beside each, and
-    /// the others serve all clients; then ends it by `end` and waits until all serve. No client may be answered twice. Prints the
-    /// longest time that a client was without an answer.
+    /// Tests a delivery failure on the hosts in `which`.
+    ///
+    /// Calls `begin` to cut off their client traffic, then waits until every host reports the failure with the warning
+    /// text given for each host, and the remaining hosts serve all clients. It then calls `end` to restore the traffic
+    /// and waits until all hosts serve again. No client may get a duplicate reply. Prints the longest client outage.
     ///
     /// # Errors
-    /// When a wait takes longer than a minute.
+    /// Returns an error if a wait takes longer than a minute.
     pub fn blind(
         &self,
         which: &[(&Host, &str)],
@@ -62,11 +64,11 @@ impl Lab {
         Ok(())
     }
 
-    /// Waits until all clients are answered, by these hosts alone and by each of them. A host may lose its lease on a busy
-    /// machine, and is back soon; but no client may be answered twice.
+    /// Waits until all clients are served by exactly the given hosts. On a busy machine, a host may briefly lose its
+    /// lease, but no client may ever get a duplicate reply.
     ///
     /// # Errors
-    /// When a client was answered twice, or when the wait takes longer than a minute.
+    /// Returns an error if a client gets a duplicate reply, or if the wait takes longer than a minute.
     pub fn wait_served(&self, when: &str, hosts: &[&str]) -> Result<Log> {
         let mut served = None;
         self.wait_until(&format!("{hosts:?} to serve all clients {when}"), PATIENCE, || {
@@ -83,14 +85,14 @@ impl Lab {
     }
 }
 
-/// Names of the blind hosts in a status.
+/// Returns the names of the hosts that a status reports as receiving no VIP traffic.
 #[must_use]
 pub fn blind(status: &Value) -> Vec<&str> {
     let hosts = status["hosts"].as_array().into_iter().flatten();
     hosts.filter(|host| host["blind"] == true).filter_map(|host| host["name"].as_str()).collect()
 }
 
-/// Whether a status warns with these words.
+/// Returns whether a status has a warning that contains `words`.
 #[must_use]
 pub fn warns_of(status: &Value, words: &str) -> bool {
     let warnings = status["warnings"].as_array().into_iter().flatten();

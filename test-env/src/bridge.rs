@@ -1,4 +1,4 @@
-//! The switch: its forwarding table, and a watch that records every change of it.
+//! The lab's switch, with access to its forwarding table and a monitor that records every change to that table.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::netns::Netns;
 use crate::process::Process;
 use crate::wait::poll_until;
 
-/// The switch of a lab, a Linux bridge.
+/// A lab's switch, implemented as a Linux bridge.
 #[derive(Debug)]
 pub struct Switch {
     netns: Netns,
@@ -22,10 +22,10 @@ pub struct Switch {
 pub struct FdbEntry {
     /// The MAC address.
     pub mac: String,
-    /// The port on which the switch has seen it.
+    /// The port on which the switch has seen the address.
     #[serde(rename = "ifname")]
     pub port: String,
-    /// `permanent` for the port's own address; empty for a learned one.
+    /// `permanent` for the port's own address, or empty for a learned address.
     #[serde(default)]
     pub state: String,
 }
@@ -35,25 +35,25 @@ impl Switch {
         Self { netns }
     }
 
-    /// Namespace of the switch.
+    /// Returns the switch's network namespace.
     #[must_use]
     pub fn netns(&self) -> &Netns {
         &self.netns
     }
 
-    /// The forwarding table.
+    /// Returns the forwarding table.
     ///
     /// # Errors
-    /// When the bridge cannot be asked.
+    /// Returns an error if the bridge cannot be queried.
     pub fn fdb(&self) -> Result<Vec<FdbEntry>> {
         let json = crate::run("bridge", &["-n", self.netns.name(), "-j", "fdb", "show"])?;
         serde_json::from_str(&json).with_context(|| format!("unexpected answer of bridge: {json}"))
     }
 
-    /// The port behind which the switch believes a MAC address, if it has learned it.
+    /// Returns the port on which the switch has learned a MAC address, if any.
     ///
     /// # Errors
-    /// When the bridge cannot be asked.
+    /// Returns an error if the bridge cannot be queried.
     pub fn learned(&self, mac: &str) -> Result<Option<String>> {
         Ok(self
             .fdb()?
@@ -62,19 +62,19 @@ impl Switch {
             .map(|entry| entry.port))
     }
 
-    /// Unplugs a port's cable, or plugs it in again.
+    /// Sets a port up or down, which simulates plugging in or unplugging its cable.
     ///
     /// # Errors
-    /// When there is no such port.
+    /// Returns an error if the port does not exist.
     pub fn set_port(&self, port: &str, up: bool) -> Result<()> {
         self.netns.ip(&format!("link set {port} {}", if up { "up" } else { "down" })).map(drop)
     }
 
-    /// Lets no frame pass between two groups of ports, as when a link between two switches fails; all other ports reach both.
-    /// Only frames that also match `what`, if it is not empty (nft syntax).
+    /// Blocks all frames between two groups of ports, as if a link between two switches had failed. All other ports can
+    /// still reach both groups. If `what` is not empty, only frames that match this nft expression are blocked.
     ///
     /// # Errors
-    /// When the rules cannot be made.
+    /// Returns an error if the rules cannot be installed.
     pub fn part(&self, one: &[&str], other: &[&str], what: &str) -> Result<()> {
         let (one, other) = (one.join(", "), other.join(", "));
         let rules = format!(
@@ -85,23 +85,22 @@ impl Switch {
         command::finish_with_input(self.netns.command("nft").args(["-f", "-"]), &rules).map(drop)
     }
 
-    /// Removes the rules of [`Self::part`].
+    /// Removes the rules installed by [`Self::part`].
     ///
     /// # Errors
-    /// When there are none.
+    /// Returns an error if no such rules exist.
     pub fn join(&self) -> Result<()> {
         self.netns.run("nft", &["delete", "table", "bridge", "lab"]).map(drop)
     }
 
-    /// Records every change of the forwarding table from now on, in the order in which the kernel
-    /// reports them.
+    /// Starts recording every change to the forwarding table, in the order in which the kernel reports them.
     ///
     /// # Errors
-    /// When the watch does not start.
+    /// Returns an error if the monitor fails to start.
     pub fn watch(&self, dir: &Path) -> Result<FdbWatch> {
         let log = dir.join("fdb.log");
         let mut command = std::process::Command::new("bridge");
-        // stdbuf: each line must be in the file at once, not when 4 KiB have come together.
+        // Use `stdbuf` so that each line is written to the file immediately instead of in 4 KiB blocks.
         command = {
             let mut buffered = std::process::Command::new("stdbuf");
             buffered.args(["-oL"]).arg(command.get_program());
@@ -115,7 +114,7 @@ impl Switch {
     }
 }
 
-/// A running record of the changes to the forwarding table.
+/// A running monitor that records changes to the forwarding table.
 #[derive(Debug)]
 pub struct FdbWatch {
     process: Process,
@@ -125,26 +124,27 @@ pub struct FdbWatch {
 }
 
 impl FdbWatch {
-    /// Returns all changes that were reported so far, one a line.
+    /// Returns all changes reported so far, one per line.
     ///
     /// # Errors
-    /// When the watch has died, or does not report a mark that is set now: then an empty record would prove nothing.
+    /// Returns an error if the monitor has exited or does not report a newly added marker entry, because an empty log
+    /// would then prove nothing.
     pub fn changes(&mut self) -> Result<Vec<String>> {
         self.sync()?;
         let text = std::fs::read_to_string(&self.log)?;
         Ok(text.lines().filter(|line| !line.contains(MARK)).map(str::to_owned).collect())
     }
 
-    /// The changes that name `mac`.
+    /// Returns the changes that mention `mac`.
     ///
     /// # Errors
-    /// As [`Self::changes`].
+    /// See [`Self::changes`].
     pub fn sightings(&mut self, mac: &str) -> Result<Vec<String>> {
         Ok(self.changes()?.into_iter().filter(|line| line.contains(mac)).collect())
     }
 
-    /// Sets an entry that is used for nothing else, and waits until the watch reports it: all earlier changes are then reported
-    /// too.
+    /// Adds a unique marker entry and waits until the monitor reports it, which guarantees that all earlier changes
+    /// have been reported too.
     fn sync(&mut self) -> Result<()> {
         self.marks += 1;
         let mac = format!("{MARK}{:02x}:{:02x}", self.marks >> 8, self.marks & 0xff);
@@ -162,5 +162,5 @@ impl FdbWatch {
     }
 }
 
-/// First four bytes of the marks.
+/// The first four bytes of the marker entries' MAC addresses.
 const MARK: &str = "02:00:5e:77:";

@@ -1,5 +1,5 @@
-//! Debian's Chromium without a window, on a host of a lab. Two pipes carry the messages of its developer tools (the Chrome
-//! DevTools Protocol); it ends with them.
+//! Runs Debian's headless Chromium on a lab host. It is controlled with the Chrome DevTools Protocol over two pipes,
+//! and exits when they close.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
@@ -16,10 +16,10 @@ use serde_json::{Value, json};
 
 use crate::netns::Netns;
 
-/// Time limit for an answer; a browser on a busy machine is slow.
+/// Timeout for a response. It is long because a browser is slow on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Options for running as root and without a graphics card.
+/// Options for running as root and without a GPU.
 const OPTIONS: &[&str] = &[
     "--remote-debugging-pipe",
     "--no-sandbox",
@@ -39,10 +39,10 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts the browser in a namespace and opens a page. Its files are in `dir`.
+    /// Starts the browser in a namespace and opens a page. The browser keeps its files in `dir`.
     ///
     /// # Errors
-    /// When there is no Chromium, or no such page.
+    /// Returns an error if Chromium is not installed or the page does not exist.
     pub fn open(netns: &Netns, dir: &Path, url: &str) -> Result<Self> {
         let log = File::create(dir.join("browser.log"))?;
         // Chromium reads from descriptor 3 and writes to 4.
@@ -72,7 +72,7 @@ impl Browser {
     /// Evaluates a JavaScript expression on the page.
     ///
     /// # Errors
-    /// When it throws, or the browser has ended.
+    /// Returns an error if the expression throws or the browser has exited.
     pub fn value(&mut self, expression: &str) -> Result<Value> {
         let answer =
             self.ask("Runtime.evaluate", &json!({ "expression": expression, "returnByValue": true }))?;
@@ -80,28 +80,28 @@ impl Browser {
         Ok(answer["result"]["value"].clone())
     }
 
-    /// The visible text of the page, without folded and hidden parts.
+    /// Returns the visible text of the page, excluding collapsed and hidden elements.
     ///
     /// # Errors
-    /// As [`Self::value`].
+    /// See [`Self::value`].
     pub fn text(&mut self) -> Result<String> {
         Ok(self.value("document.body.innerText")?.as_str().unwrap_or_default().to_owned())
     }
 
-    /// Writes a picture of the page to a file, as PNG.
+    /// Saves a screenshot of the page as a PNG file.
     ///
     /// # Errors
-    /// When the browser has ended or the file cannot be written.
+    /// Returns an error if the browser has exited or the file cannot be written.
     pub fn picture(&mut self, file: &Path) -> Result<()> {
         let answer = self.ask("Page.captureScreenshot", &json!({ "format": "png" }))?;
         let data = answer["data"].as_str().context("no picture")?;
         fs::write(file, STANDARD.decode(data)?).context("could not write the picture")
     }
 
-    /// Sends a message of the protocol and waits for its answer.
+    /// Sends a DevTools request and waits for the response.
     ///
     /// # Errors
-    /// When the browser refuses, or does not answer.
+    /// Returns an error if the browser rejects the request or does not respond.
     pub fn ask(&mut self, method: &str, params: &Value) -> Result<Value> {
         self.last += 1;
         let mut message = json!({ "id": self.last, "method": method, "params": params });

@@ -1,4 +1,4 @@
-//! A tap on one network device.
+//! Packet capture on one network interface.
 
 use std::io;
 use std::mem::size_of;
@@ -18,21 +18,21 @@ use parking_lot::Mutex;
 
 use crate::netns::Netns;
 
-/// Bytes of socket buffer: room for some ten thousand small frames between two turns of the reader.
+/// Socket buffer size in bytes. It holds about ten thousand small frames between two reads.
 const BUFFER: usize = 32 << 20;
 
-/// One frame as the tap saw it.
+/// A captured frame.
 #[derive(Clone, Debug)]
 pub struct Frame {
-    /// Time at which the reader took it, shortly after it passed.
+    /// Time at which the frame was read, which is shortly after it passed the interface.
     pub at: Instant,
-    /// Whether this machine sent it.
+    /// Whether this machine sent the frame.
     pub outgoing: bool,
-    /// The bytes, from the destination MAC address on.
+    /// The contents of the frame, starting at the destination MAC address.
     pub data: Vec<u8>,
 }
 
-/// A running tap. It sees incoming frames before the device's filters, and outgoing frames after them.
+/// A running packet capture. It sees incoming frames before the interface's filters, and outgoing frames after them.
 #[derive(Debug)]
 pub struct Capture {
     frames: Arc<Mutex<Vec<Frame>>>,
@@ -41,10 +41,10 @@ pub struct Capture {
 }
 
 impl Capture {
-    /// Starts to record every frame on a device of a namespace; it records when this returns.
+    /// Starts capturing every frame on an interface in a namespace. The capture is active by the time this returns.
     ///
     /// # Errors
-    /// When there is no such device or the caller is not root.
+    /// Returns an error if the interface does not exist or the caller is not root.
     pub fn start(netns: &Netns, device: &str) -> Result<Self> {
         let socket = netns.within(|| packet_socket(device, libc::ETH_P_ALL))?;
         setsockopt(&socket, sockopt::RcvBufForce, &BUFFER).context("could not enlarge the tap's buffer")?;
@@ -58,7 +58,7 @@ impl Capture {
         Ok(Self { frames, stop, thread: Some(thread) })
     }
 
-    /// Number of frames so far that fulfil a condition.
+    /// Returns the number of frames captured so far that match `condition`.
     pub fn count(&self, mut condition: impl FnMut(&Frame) -> bool) -> usize {
         self.frames.lock().iter().filter(|frame| condition(frame)).count()
     }
@@ -68,10 +68,10 @@ impl Capture {
         self.frames.lock().clear();
     }
 
-    /// Ends the recording and returns it.
+    /// Stops the capture and returns the frames.
     ///
     /// # Errors
-    /// When frames were lost for lack of room, so that a count would prove nothing.
+    /// Returns an error if frames were dropped because the buffer was full, since any count would then be unreliable.
     pub fn stop(mut self) -> Result<Vec<Frame>> {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
@@ -88,7 +88,7 @@ impl Drop for Capture {
     }
 }
 
-/// Reads until told to stop and the queue is empty.
+/// Reads frames until `stop` is set and the queue is empty.
 fn record(socket: &OwnedFd, frames: &Mutex<Vec<Frame>>, stop: &AtomicBool) -> Result<()> {
     let mut buffer = vec![0; 1 << 16];
     loop {
@@ -100,7 +100,7 @@ fn record(socket: &OwnedFd, frames: &Mutex<Vec<Frame>>, stop: &AtomicBool) -> Re
             }
             Err(Errno::EAGAIN | Errno::EINTR) if stop.load(Ordering::Relaxed) => break,
             Err(Errno::EAGAIN | Errno::EINTR) => {}
-            // The device went down, as in a power cut; it may come back.
+            // The interface went down, for example in a power cut, and may come back up.
             Err(Errno::ENETDOWN) => {}
             Err(error) => return Err(error).context("the tap cannot read"),
         }
@@ -110,11 +110,12 @@ fn record(socket: &OwnedFd, frames: &Mutex<Vec<Frame>>, stop: &AtomicBool) -> Re
     Ok(())
 }
 
-/// Frames that the kernel could not queue for this socket since it was opened (PACKET_STATISTICS, packet(7)).
+/// Returns the number of frames that the kernel has dropped on this socket since it was opened. See `PACKET_STATISTICS`
+/// in packet(7).
 fn lost_frames(socket: &impl AsFd) -> Result<u32> {
     let mut statistics = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };
     let mut length = size_of::<libc::tpacket_stats>() as libc::socklen_t;
-    // SAFETY: both pointers are to live locals, and the length is that of the structure.
+    // SAFETY: Both pointers refer to live local variables, and `length` is the size of the struct.
     let status = unsafe {
         libc::getsockopt(
             socket.as_fd().as_raw_fd(),

@@ -1,4 +1,4 @@
-//! A program on a host that sends through the shared device all the time.
+//! Simulates an application on a host that continuously sends through the VIP interface.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -8,8 +8,8 @@ use std::time::Duration;
 use crate::frames::{Injector, arp_request, mac};
 use crate::{Host, addr};
 
-/// Sends through the shared device of a host whenever the device exists, so often that a moment without the mask cannot be
-/// missed. Dropping it ends it.
+/// Sends frames through a host's VIP interface whenever that interface exists. The rate is high enough to catch any
+/// moment at which the source MAC address is not masked. Sending stops when this value is dropped.
 #[derive(Debug)]
 pub struct Chatter {
     stop: Arc<AtomicBool>,
@@ -17,7 +17,7 @@ pub struct Chatter {
 }
 
 impl Chatter {
-    /// Starts to send.
+    /// Starts sending.
     #[must_use]
     pub fn start(host: &Host) -> Self {
         let chatter = Self { stop: Arc::default(), sent: Arc::default() };
@@ -27,12 +27,13 @@ impl Chatter {
             let frame = arp_request(mac(addr::CLUSTER_MAC), addr::VIP4, addr::ROUTER4);
             netns.within(|| {
                 while !stop.load(Ordering::Relaxed) {
-                    // The device does not exist yet, or no longer: try again.
+                    // The interface does not exist yet or has been removed, so try again.
                     let Ok(shared) = Injector::open_here("onemac0") else {
                         thread::yield_now();
                         continue;
                     };
-                    // An error means that the device is down or gone; if down, it may come up again.
+                    // An error means that the interface is down or has been removed. If it is only down, it may come up
+                    // again.
                     while shared.send(&frame).is_ok() && !stop.load(Ordering::Relaxed) {
                         sent.fetch_add(1, Ordering::Relaxed);
                         thread::sleep(Duration::from_micros(500));
@@ -45,7 +46,7 @@ impl Chatter {
         chatter
     }
 
-    /// Number of frames sent.
+    /// Returns the number of frames sent.
     #[must_use]
     pub fn sent(&self) -> usize {
         self.sent.load(Ordering::Relaxed)

@@ -1,24 +1,24 @@
-//! Writes the cluster definition of a lab's hosts.
+//! Generates the cluster configuration for a lab's hosts.
 
 use std::fmt;
 use std::net::IpAddr;
 
 use crate::topology::{addr, gossip_v4, host_v4};
 
-/// A cluster definition. Keys that are `None` or empty are left out, so that the defaults are tested too.
+/// A cluster configuration. Keys that are `None` or empty are omitted, so that the defaults get tested too.
 #[derive(Clone, Debug)]
 pub struct Definition {
-    /// The shared addresses.
+    /// The virtual IPs.
     pub vips: Vec<IpAddr>,
-    /// `slices:`.
+    /// Value of the `slices` key.
     pub slices: u32,
-    /// `timing.heartbeat`, as text with its unit.
+    /// Value of `timing.heartbeat`, including its unit.
     pub heartbeat: Option<String>,
-    /// `timing.lease`, as text with its unit.
+    /// Value of `timing.lease`, including its unit.
     pub lease: Option<String>,
-    /// The members.
+    /// The hosts in the cluster.
     pub hosts: Vec<Member>,
-    /// Lines to append as they are.
+    /// Additional lines to append verbatim.
     pub more: String,
 }
 
@@ -27,7 +27,7 @@ pub struct Definition {
 pub struct Member {
     /// Name of the host.
     pub name: String,
-    /// Gossip address, on the LAN or on the network for gossip alone.
+    /// Gossip address, either on the LAN or on the dedicated gossip network.
     pub address: IpAddr,
     /// Network interface.
     pub interface: String,
@@ -36,7 +36,8 @@ pub struct Member {
 }
 
 impl Definition {
-    /// `count` equal hosts `h1`, `h2`, … with one v4 and one v6 address to share.
+    /// Returns a configuration with `count` equally weighted hosts named `h1`, `h2` and so on, which share one IPv4 and
+    /// one IPv6 VIP.
     #[must_use]
     pub fn equal_hosts(count: u8) -> Self {
         let hosts = (1..=count)
@@ -57,7 +58,7 @@ impl Definition {
         }
     }
 
-    /// Moves the hosts' gossip to the network that is for gossip alone.
+    /// Moves the hosts' gossip addresses to the dedicated gossip network.
     pub(crate) fn gossip_apart(&mut self) {
         for (number, host) in (1..).zip(&mut self.hosts) {
             host.address = gossip_v4(number).into();

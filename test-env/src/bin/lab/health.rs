@@ -1,4 +1,5 @@
-//! Queries lost by an unhealthy nameserver, and the cost of sharing for each query: with Debian's knot and dnsperf.
+//! Measures the queries lost when a DNS server becomes unhealthy, and the per-query overhead of sharing the VIP. Uses
+//! Debian's knot and dnsperf.
 //!
 //! Run it with `test-env/bench/health`.
 
@@ -12,16 +13,19 @@ use onemac_test_env::{Lab, Plan, median, owned_slices};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
-/// Hosts of the cluster.
+/// Number of hosts in the cluster.
 const HOSTS: u8 = 4;
-/// The check of the service: a busy machine answers within the timeout at least once in three times.
+/// Health check settings, chosen so that even a busy machine replies within the timeout on at least one attempt in
+/// three.
 const INTERVAL: Duration = Duration::from_millis(500);
 const FALL: u32 = 3;
-/// Factor for the interval of checks, which come up to a tenth late.
+/// Multiplier for the check interval, because a check can run up to 10% late.
 const JITTER: f64 = 1.1;
-/// Time of a view change, from a host's report that it is unhealthy to the others' kernels: the default heartbeat.
+/// Duration of a view change, from a host reporting itself unhealthy until the other hosts' kernels are updated. This
+/// is the default heartbeat interval.
 const VIEW_CHANGE: Duration = Duration::from_millis(100);
-/// Rate of queries as a part of the highest: the checks, the agents and the death itself need processors too.
+/// Query rate as a fraction of the maximum rate. It leaves CPU time for the health checks, the agents and the crash
+/// itself.
 const SHARE_OF_HIGHEST: f64 = 0.75;
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -41,21 +45,22 @@ pub struct Options {
 
 #[derive(Serialize)]
 struct Sharing {
-    /// Queries a second, the median of the rounds.
+    /// Queries per second, as the median over all rounds.
     four_hosts: f64,
     one_host: f64,
-    /// Cost of a query for the machine if four hosts share, as a multiple of that of one host; the median of the rounds' ratios.
+    /// Cost of a query with four hosts relative to its cost with one host, as the median of the per-round ratios.
     ratio: f64,
 }
 
 #[derive(Serialize)]
 struct Deaths {
     per_second: u32,
-    /// Queries lost in an equal time without a death.
+    /// Number of queries lost during an equally long run without a crash.
     lost_calm: u64,
-    /// Results of each death.
+    /// Results of each crash.
     deaths: Vec<Death>,
-    /// Additional queries lost by a death, as a part of those allowed: the median and the worst.
+    /// Additional queries lost in a crash, as a fraction of the allowed loss. This field is the median and the next is
+    /// the worst case.
     ratio: f64,
     worst: f64,
 }
@@ -63,9 +68,9 @@ struct Deaths {
 #[derive(Serialize)]
 struct Death {
     lost: u64,
-    /// Part of the clients that belonged to the host.
+    /// Fraction of the clients that the host was serving.
     share: f64,
-    /// Queries of these clients during `fall` checks and one view change.
+    /// Allowed loss: the number of queries that these clients send during `fall` health checks and one view change.
     allowed: f64,
 }
 
@@ -105,9 +110,10 @@ pub fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-/// A cluster whose nameservers are checked.
+/// Starts a cluster with a health check on its DNS servers.
 fn start(hosts: u8) -> Result<Lab> {
-    // The lease is longer than usual: this does not test a machine at its limit.
+    // Use a longer lease than usual, because this benchmark is not about how the agent copes with an overloaded
+    // machine.
     let mut plan = Plan::hosts(hosts).lease("3s");
     let interval = INTERVAL.as_millis();
     let check = format!(
@@ -120,7 +126,7 @@ fn start(hosts: u8) -> Result<Lab> {
     Ok(lab)
 }
 
-/// Measures the two clusters in turns, each time with the other one first.
+/// Measures both clusters in each round, alternating which one goes first.
 fn share(four: &Lab, one: &Lab, runs: usize, span: Duration) -> Result<Sharing> {
     let flat_out = |lab: &Lab| load(Dnsperf::start_flat_out(lab)?, span, || Ok(()))?.per_second();
     let (mut fours, mut ones, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
@@ -140,7 +146,7 @@ fn share(four: &Lab, one: &Lab, runs: usize, span: Duration) -> Result<Sharing> 
     Ok(Sharing { four_hosts: median(fours), one_host: median(ones), ratio: median(ratios) })
 }
 
-/// Kills one nameserver after another under load, each time until the other hosts serve all clients.
+/// Kills each DNS server in turn under load, and waits each time until the other hosts serve all clients.
 fn die(lab: &Lab, runs: usize, per_second: f64, span: Duration) -> Result<Deaths> {
     let per_second = per_second as u32;
     let lost_calm = load(Dnsperf::start(lab, per_second)?, span, || Ok(()))?.lost;
@@ -151,14 +157,15 @@ fn die(lab: &Lab, runs: usize, per_second: f64, span: Duration) -> Result<Deaths
         progress::part("crash", run + 1, runs);
         let victim = lab.host(1 + run % usize::from(HOSTS));
         wait_even(lab)?;
-        // Each death falls at another moment of the interval.
+        // Trigger each crash at a different phase of the check interval.
         sleep(INTERVAL.mul_f64(run as f64 * 0.3 % 1.0));
         let shares = clients.udp()?.shares();
         let (v4, v6) = shares.get(&victim.name()).copied().unwrap_or_default();
         let share = (v4 + v6) as f64 / clients.clients().len() as f64;
         let counts = load(Dnsperf::start(lab, per_second)?, span, || {
             victim.kill_nameserver();
-            // No status is requested meanwhile: that would take processor time from the measured programs.
+            // Do not poll the status during this time, because that would take CPU time from the processes being
+            // measured.
             sleep(noticed);
             let lost_all = || Ok(owned_slices(&victim.status()?)? == 0);
             lab.wait_until("the others to serve", PATIENCE, lost_all).map(drop)
@@ -178,7 +185,7 @@ fn die(lab: &Lab, runs: usize, per_second: f64, span: Duration) -> Result<Deaths
     Ok(Deaths { per_second, lost_calm, deaths, ratio, worst })
 }
 
-/// Counts queries for the whole span; `act` runs after a quarter of it.
+/// Counts queries for the whole of `span`, and runs `act` after the first quarter of it.
 fn load(perf: Dnsperf, span: Duration, act: impl FnOnce() -> Result<()>) -> Result<Counts> {
     sleep(span / 4);
     act()?;
@@ -186,7 +193,7 @@ fn load(perf: Dnsperf, span: Duration, act: impl FnOnce() -> Result<()>) -> Resu
     perf.stop()
 }
 
-/// Waits until the cluster agrees and all of its nameservers are healthy.
+/// Waits until the cluster has converged and all of its DNS servers are healthy.
 fn wait_even(lab: &Lab) -> Result<()> {
     lab.wait_until("every host to have its share", PATIENCE, || {
         for host in lab.hosts() {

@@ -1,5 +1,5 @@
-//! Four hosts with the default timing on a machine with faults that are not theirs: no living host may be taken for dead or
-//! for unreached, no lease may lapse, no number may be lost or answered twice.
+//! Runs four hosts with the default timing on a machine under external stress. No live host may be declared down or
+//! considered to receive no VIP traffic, no lease may expire, and no query may be lost or answered twice.
 //!
 //! Run it with `test-env/bench/hostile`.
 
@@ -19,11 +19,11 @@ use onemac_test_env::{Host, Lab, Plan, Surroundings};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
-/// Enough clients that every wrong owner shows; the agents are measured.
+/// Enough clients to detect any slice with the wrong owner. The benchmark measures the agents, not the clients.
 const CLIENTS: u16 = 50;
-/// Number of the host whose surroundings stall.
+/// Number of the host whose log reader and supervisor stall.
 const VICTIM: usize = 2;
-/// Name of the host whose weight changes meanwhile, so that all agents have something to log.
+/// Name of the host whose weight is changed during the run, so that every agent has something to log.
 const MOVED: &str = "h3";
 const ADDRESSES: u32 = 5000;
 /// Time limit for each step, long enough for an emulated machine.
@@ -33,24 +33,24 @@ const PATIENCE: Duration = Duration::from_secs(300);
 enum Stressor {
     /// No stress, as a baseline.
     Calm,
-    /// Processes at every priority below the agent's.
+    /// CPU-bound processes at every priority below the agent's.
     Hogs,
-    /// Too little memory, in a cgroup.
+    /// Memory pressure within a cgroup.
     Memory,
-    /// The log of h2 is not read.
+    /// Nothing reads the log output of h2.
     Logs,
     /// The supervisor of h2 does not read its socket.
     Systemd,
-    /// Noise, forged and recorded frames to every agent.
+    /// Random, forged and replayed frames, sent to every agent.
     Junk,
-    /// A foreign table of 5,000 addresses loaded and listed every second.
+    /// An unrelated nftables table with 5,000 addresses, loaded and listed every second.
     Rules,
     /// Swapping, by writing 1.5 times the machine's memory. Not included by default.
     Swap,
 }
 
 impl Stressor {
-    /// Stressors if none is named: not `swap`, since a machine that swaps slows more than agents.
+    /// The default stressors. `swap` is excluded because swapping slows down more than just the agents.
     const USUAL: [Self; 6] = [Self::Hogs, Self::Memory, Self::Logs, Self::Systemd, Self::Junk, Self::Rules];
 }
 
@@ -75,7 +75,7 @@ pub struct Options {
     /// Number of hosts.
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u8).range(3..))]
     hosts: u8,
-    /// Milliseconds between two queries of a client.
+    /// Interval between a client's queries, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 100)]
     pause: u64,
     /// Print the results as JSON.
@@ -84,7 +84,7 @@ pub struct Options {
     /// Print the agents' logs.
     #[arg(long)]
     verbose: bool,
-    /// Only write this many bytes of memory, again and again: `swap` starts this.
+    /// Do nothing but write to this many bytes of memory in a loop. Used internally by `swap`.
     #[arg(long, value_name = "BYTES", hide = true)]
     write_memory: Option<usize>,
 }
@@ -93,30 +93,32 @@ pub struct Options {
 struct Figures {
     evils: Vec<String>,
     seconds: f64,
-    /// Counts over all logs: this and the next three.
+    /// This field and the next three are totals over the logs of all hosts.
     false_deaths: usize,
     false_yields: usize,
     leases_lapsed: usize,
     stalls: usize,
-    /// Agents that were started anew, by the hosts' incarnations: a stalled log loses lines.
+    /// Number of agents that rejoined. It is derived from the hosts' incarnations, because a stalled log loses lines.
     begun_anew: usize,
     sent: usize,
     lost: usize,
     answered_twice: usize,
     longest_silence_ms: u128,
-    /// Processor time of one agent, on average and at most; and the time for which it waited for a processor.
+    /// Mean and maximum CPU usage of an agent, followed by the time that it spent waiting for a CPU.
     agent_cpu_percent: f64,
     agent_cpu_percent_max: f64,
     agent_waits_percent: f64,
-    /// Swapped part of the agents' own memory, at the end of the time: it is locked.
+    /// Amount of the agents' own memory that was swapped out at the end of the run. It should be zero, because that
+    /// memory is locked.
     agents_swapped_kib: u64,
-    /// Longest time for which not even the most urgent thread ran: other guests on the same hardware.
+    /// Longest period in which even the highest-priority thread did not run. Such stalls are caused by other guests on
+    /// the same hardware.
     machine_stood_still_ms: u128,
-    /// Frames that the machine's processors dropped before any host saw them: their queues were full.
+    /// Number of frames dropped before they reached any host, because the per-CPU backlog queues were full.
     machine_dropped: u64,
-    /// `agreed` if all hosts agreed again in the end; else the reason why not.
+    /// `agreed` if the cluster converged again at the end, otherwise the reason why it did not.
     in_the_end: String,
-    /// Effects of the evils.
+    /// Notes on the effect of each stressor.
     notes: Vec<String>,
 }
 
@@ -219,11 +221,11 @@ fn measure(options: &Options, evils: &[Stressor]) -> Result<Figures> {
         host.start_agent_in(surroundings)?;
     }
     lab.settles_within(PATIENCE)?;
-    // All programs started from here on watch or disturb; the agents run already.
+    // The agents are already running, so the higher priority applies only to the observers and stressors started below.
     be_nice(-20)?;
     let junk =
         earlier.zip(taps).map(|(earlier, taps)| junk(&lab, &earlier, &taps.recorded()?)).transpose()?;
-    // Machines that have not met yet lose the first packets between them.
+    // Warm up first, because the first packets between machines are lost until their neighbour entries are resolved.
     let started = Instant::now();
     let load = Load { v4: CLIENTS, v6: CLIENTS, every: Duration::from_millis(options.pause) };
     let acquainted = Clients::start(lab.clients(), load)?;
@@ -231,7 +233,7 @@ fn measure(options: &Options, evils: &[Stressor]) -> Result<Figures> {
     acquainted.stop()?;
     let clients = Clients::start(lab.clients(), load)?;
 
-    // Lines logged so far belong to the start.
+    // Skip the lines that were logged during startup.
     let logged = lab.hosts().iter().map(log_length).collect::<Result<Vec<_>>>()?;
     let lives = lab.hosts().iter().map(Host::incarnation).collect::<Result<Vec<_>>>()?;
     let before = lab.hosts().iter().map(Usage::of_agent).collect::<Result<Vec<_>>>()?;
@@ -264,7 +266,7 @@ fn measure(options: &Options, evils: &[Stressor]) -> Result<Figures> {
         progress::tell(format!("measuring, {} s of {}", all_loose.elapsed().as_secs(), span.as_secs()));
         sleep(Duration::from_secs(1).min(span.saturating_sub(all_loose.elapsed())));
         if pipe.is_some() {
-            // If an agent cannot be reached, the figures show it.
+            // Ignore errors here. An unreachable agent shows up in the results.
             let weight = if orders % 2 == 0 { "2" } else { "1" };
             let _ = lab.host(1).onemac(&["weight", MOVED, weight]);
             orders += 1;
@@ -293,16 +295,16 @@ fn measure(options: &Options, evils: &[Stressor]) -> Result<Figures> {
     let machine_stood_still_ms = stills.longest()?.as_millis();
     let results = clients.stop()?;
     let machine_dropped = backlog_drops()? - dropped;
-    // The evils that stall are still there: the hosts must agree in spite of them.
+    // The log reader and the supervisor are still stalled, and the cluster must converge regardless.
     let in_the_end = match lab.hosts().iter().find(|host| !answers(host)) {
         Some(host) => format!("the agent of {} does not respond", host.name()),
         None => lab.settles_within(PATIENCE).map_or_else(|why| format!("{why:#}"), |()| "agreed".to_owned()),
     };
-    // An agent that does not answer has not gone on.
+    // An agent that does not respond is counted as having restarted.
     let goes_on = |(host, life): &(&Host, &u64)| host.incarnation().is_ok_and(|now| now == **life);
     let begun_anew = lab.hosts().iter().zip(&lives).filter(|of| !goes_on(of)).count();
     if let Some(pipe) = &pipe {
-        // The agent now writes the lines that it had to keep so far.
+        // Let the agent write the log lines that it has buffered so far.
         pipe.resume();
         let mut length = 0;
         lab.wait_until("the rest of the stalled log", PATIENCE, || {
@@ -344,7 +346,7 @@ fn measure(options: &Options, evils: &[Stressor]) -> Result<Figures> {
     })
 }
 
-/// Records the messages of agents that are then stopped.
+/// Starts the agents, records their messages, and stops them again.
 fn earlier_run(lab: &Lab) -> Result<Recording> {
     let taps = Taps::set(lab)?;
     lab.start_agents()?;

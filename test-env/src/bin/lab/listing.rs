@@ -1,4 +1,4 @@
-//! Time in which another program's large ruleset is listed, on a host with an agent and on one without.
+//! Measures how long it takes to list another application's large ruleset, on a host with an agent and on one without.
 //!
 //! Run it with `test-env/bench/listing`.
 
@@ -13,9 +13,9 @@ use onemac_test_env::{Host, Lab, Plan, generation, median};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
-/// Promise: highest ratio of the time with an agent to the time without.
+/// Maximum allowed ratio of the listing time with an agent to the time without one.
 const AT_MOST: f64 = 1.2;
-/// Time after which a listing is given up.
+/// Timeout for one listing.
 const LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Serialize)]
@@ -25,19 +25,19 @@ struct Figures {
     without_ms: f64,
     with_ms: f64,
     ratio: f64,
-    /// Transactions on the host with the agent while its ruleset was listed.
+    /// Number of nftables transactions on the agent's host while its ruleset was being listed.
     transactions: u32,
-    /// Listings that did not end within a minute.
+    /// Number of listings that timed out after a minute.
     given_up: usize,
 }
 
 /// Measures how much an agent slows down `nft list ruleset` for another program's large set. Target: at most 1.2 times.
 #[derive(Args)]
 pub struct Options {
-    /// Elements of the set.
+    /// Number of elements in the set.
     #[arg(long, default_value_t = 200_000)]
     elements: u32,
-    /// Listings on each host.
+    /// Number of listings on each host.
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u16).range(1..))]
     runs: u16,
     /// Smoke test: 20,000 elements, three listings, no targets checked.
@@ -78,7 +78,7 @@ fn measure(elements: u32, runs: usize) -> Result<Figures> {
     for host in [with, without] {
         load(host, elements)?;
     }
-    // The agent has all slices, since the other host has none.
+    // This agent owns all slices, because the other host runs no agent.
     with.start_agent()?;
     lab.wait_until("the host serves", LIMIT, || Ok(with.status().is_ok_and(|s| s["state"] == "serving")))?;
     sleep(Duration::from_secs(2));
@@ -86,7 +86,7 @@ fn measure(elements: u32, runs: usize) -> Result<Figures> {
     let (mut took, mut given_up) = ([Vec::new(), Vec::new()], 0);
     for run in 0..runs {
         progress::part("listing", run + 1, runs);
-        // In turns, and each host first as often as the other.
+        // Alternate between the hosts, so that each goes first equally often.
         for which in [run % 2, 1 - run % 2] {
             match list([with, without][which])? {
                 Some(time) => took[which].push(time),
@@ -116,7 +116,7 @@ fn load(host: &Host, elements: u32) -> Result<()> {
     host.netns().run("nft", &["-f", &file.display().to_string()]).map(drop)
 }
 
-/// Returns the time of one listing, or `None` if it was given up.
+/// Returns the duration of one listing, or `None` if it timed out.
 fn list(host: &Host) -> Result<Option<Duration>> {
     let mut command = host.netns().command("nft");
     command.args(["list", "ruleset"]).stdout(Stdio::null());

@@ -12,9 +12,9 @@ use onemac_test_env::pair::Scenario;
 use onemac_test_env::{Lab, Plan};
 use onemac_testkit::{progress, say};
 
-/// Interval of each client's queries, and so the precision of an outage.
+/// Interval between a client's queries, which is also the resolution of the outage measurement.
 const EVERY: Duration = Duration::from_millis(50);
-/// Time for which the pair runs before the fault.
+/// How long the pair runs before the fault is injected.
 const WARM_UP: Duration = Duration::from_secs(6);
 
 /// Compares the outages of onemac and keepalived in fault scenarios with two hosts.

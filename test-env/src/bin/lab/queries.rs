@@ -1,5 +1,6 @@
-//! Cost of the agent for a nameserver: the rate of its queries at the shared address and at the host's own, with an agent and
-//! without one. Conntrack alone is measured too, since an agent that follows connections switches it on for the whole host.
+//! Measures the agent's overhead for a DNS server: the query rate at the VIP and at the host's own address, with and
+//! without an agent. It also measures conntrack alone, because an agent that tracks connections enables conntrack for
+//! the whole host.
 //!
 //! Run it with `test-env/bench/queries`.
 
@@ -32,19 +33,19 @@ pub struct Options {
     json: bool,
 }
 
-/// Queries a second at an address, the median of the rounds.
+/// Queries per second at one address, as the median over all rounds.
 #[derive(Serialize)]
 struct Rates {
     address: &'static str,
     without_agent: f64,
     with_agent: f64,
-    /// The median of the rounds' ratios.
+    /// Ratio of the rate with an agent to the rate without one, as the median over all rounds.
     ratio: f64,
-    /// The same with conntrack in the place of the agent.
+    /// The same ratio with only conntrack enabled instead of the agent.
     ratio_of_conntrack: f64,
 }
 
-/// Addition to the host during a measurement.
+/// What is enabled on the host during a measurement.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum With {
     Nothing,
@@ -52,13 +53,13 @@ enum With {
     Agent,
 }
 
-/// Rules that switch conntrack on, and that no packet passes.
+/// Rules that enable conntrack but are never evaluated for any packet.
 const CONNTRACK: &str = "table inet control { chain unused { ct state new; }; }";
 
 pub fn run(options: Options) -> Result<()> {
     let _line = progress::show();
     let span = Duration::from_secs(if options.quick { 1 } else { 3 });
-    // One host for all measurements: two that are built alike differ by up to a twentieth.
+    // Use the same host for all measurements, because two identically built hosts differ by up to 5%.
     let mut plan = Plan::hosts(1);
     if options.untracked {
         plan.definition.more = "services: [{ name: default, track: never }]\n".into();
@@ -70,7 +71,7 @@ pub fn run(options: Options) -> Result<()> {
     host.start_nameserver_at(&all)?;
     addresses(&lab, "add", "nodad")?;
     let mut order = [With::Conntrack, With::Nothing, With::Agent];
-    // Rates by address and by `With`.
+    // Rates, indexed by address and then by `With`.
     let mut rates = [const { [const { Vec::new() }; 3] }; 2];
     for run in 0..options.runs.into() {
         progress::part("round", run + 1, options.runs.into());
@@ -83,7 +84,7 @@ pub fn run(options: Options) -> Result<()> {
             }
             control("delete table inet control").transpose()?;
         }
-        // Each round begins with the setting with which the last one ended.
+        // Start each round with the setting that the previous round ended with.
         order.reverse();
     }
     for ((address, _), [without, tracked, with]) in servers.iter().zip(rates) {
@@ -107,7 +108,7 @@ pub fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-/// Gives the host the shared addresses: by an agent that serves alone, or directly.
+/// Assigns the VIPs to the host, either through a single agent or directly.
 fn serve(lab: &Lab, with_agent: bool) -> Result<()> {
     let host = lab.host(1);
     match (host.agent_is_living(), with_agent) {
@@ -125,9 +126,9 @@ fn serve(lab: &Lab, with_agent: bool) -> Result<()> {
         }
         _ => {}
     }
-    // The router may know another MAC address.
+    // The router may have cached a different MAC address.
     lab.router().ip("neigh flush dev eth0")?;
-    // The first packets between machines that have not met yet are lost in a burst.
+    // Warm up first, because a burst loses its first packets while neighbours are still being resolved.
     Dnsperf::start(lab, 1000)?.stop().map(drop)
 }
 

@@ -1,5 +1,6 @@
-//! Definitions with as many slices as `onemac check` takes, and one with many real servers, beside a usual one:
-//! a start with a host missing, a join, a refused reload and a death.
+//! Compares a typical configuration with the largest slice counts that `onemac check` accepts, and with a configuration
+//! that has many real servers. Each is tested through startup with one host missing, a join, a rejected reload and a
+//! host failure.
 //!
 //! Run it with `test-env/bench/size`.
 
@@ -17,16 +18,17 @@ use serde::Serialize;
 
 const LOAD: Load = Load { v4: 50, v6: 50, every: Duration::from_millis(50) };
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Time after a step in which its losses show.
+/// Time to keep observing after a step, so that any losses show up.
 const AFTERWARDS: Duration = Duration::from_secs(2);
-/// Rules that give a real server's web server the ports of all services: directors try these too.
+/// Rules that redirect the ports of all services to a real server's web server, because the directors probe these ports
+/// too.
 const ALL_PORTS: &str = "table ip lab { chain to_web { type nat hook prerouting priority -100; tcp dport >= 10000 redirect to :80; }; }";
 
 #[derive(Clone, Copy, Serialize)]
 struct Size {
     services: u16,
     slices: u32,
-    /// Checked real servers of each service but the clients' own.
+    /// Number of health-checked real servers in each service, except the service that the clients use.
     servers: u8,
 }
 
@@ -42,9 +44,10 @@ const SIZES: [Size; 5] = [
 struct Figures {
     #[serde(flatten)]
     size: Size,
-    /// Time until two hosts of three answer all clients, and know all real servers as healthy.
+    /// Time until two of the three hosts serve all clients and report all real servers as healthy.
     start_ms: u128,
-    /// Longest silence of a client: while the third host joins, while a host refuses a file of 1 GiB, after a power cut.
+    /// Longest client outage in each step: while the third host joins, while a host rejects a 1 GiB config file, and
+    /// after a power cut.
     join_ms: u128,
     reload_ms: u128,
     death_ms: u128,
@@ -98,7 +101,7 @@ pub fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-/// Writes the services. The clients' own comes last, by its place and by its name.
+/// Returns the `services` section of the configuration. The clients' service comes last, both by position and by name.
 fn services(size: Size, servers: &[RealServer]) -> String {
     let servers: Vec<String> =
         servers.iter().map(|server| format!("{{ address: {} }}", server.v4())).collect();

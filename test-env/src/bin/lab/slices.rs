@@ -1,7 +1,7 @@
-//! Cost of onemac's slices in front of the kernel's IPVS: a packet that an agent's host forwards, beside one that a host without
-//! an agent forwards by a table typed by hand.
+//! Measures the overhead of onemac's slice filter in front of IPVS. It compares the cost of forwarding a packet on a
+//! host with an agent and on a host with a manually configured IPVS table.
 //!
-//! Needs a kernel with IPVS: `test-env/vm.d/slices` runs it in the virtual machine.
+//! This needs a kernel with IPVS. `test-env/vm.d/slices` runs it in the virtual machine.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -16,9 +16,9 @@ use onemac_testkit::{progress, say};
 const CLIENTS: u16 = 64;
 /// Port on which the real servers listen.
 const PORT: u16 = 80;
-/// The address of the virtual service that is typed by hand.
+/// Address of the manually configured virtual service.
 const TYPED: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 99);
-/// Match for packets of all clients.
+/// nftables expression that matches the packets of all clients.
 const FROM_CLIENTS: &str = "ip saddr 198.18.0.0/22";
 
 /// Measures the cost of forwarding a packet with IPVS behind onemac, compared with IPVS alone.
@@ -36,7 +36,7 @@ pub struct Options {
     only: Option<Method>,
 }
 
-/// Way in which IPVS forwards.
+/// IPVS forwarding method.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Method {
     Direct,
@@ -64,7 +64,7 @@ impl Method {
     }
 }
 
-/// Measures a host of a cluster and one with a table typed by hand, with the same real server for both.
+/// Measures a cluster host and a host with a manually configured table. Both forward to the same real server.
 fn measure(method: Method, options: &Options) -> Result<()> {
     let lab = Lab::build(&plan(method))?;
     let server = match method {
@@ -74,7 +74,7 @@ fn measure(method: Method, options: &Options) -> Result<()> {
     if method != Method::Nat {
         server.hold_vips()?;
     }
-    // The other host of the cluster has no clients: all frames are for the first.
+    // Give the second host no clients, so that the first host accepts all frames.
     let mut cluster = lab.definition().clone();
     cluster.hosts.truncate(2);
     cluster.hosts[1].weight = 0;
@@ -86,7 +86,7 @@ fn measure(method: Method, options: &Options) -> Result<()> {
     lab.wait_settled()?;
     type_table(typed, method, &server)?;
     for host in [sliced, typed] {
-        // The segments that are made begin no connection.
+        // The synthetic segments are not SYNs, so IPVS has to accept connections in mid-stream.
         host.netns().sysctl(&[("net.ipv4.vs.sloppy_tcp", "1")])?;
     }
 
@@ -133,7 +133,7 @@ fn plan(method: Method) -> Plan {
     plan
 }
 
-/// Makes the table with the commands that an operator would type.
+/// Configures the IPVS table with the commands that an operator would use.
 fn type_table(host: &Host, method: Method, server: &RealServer) -> Result<()> {
     let netns = host.netns();
     netns.ip(&format!("addr add {TYPED}/32 dev eth0"))?;
@@ -148,7 +148,8 @@ fn type_table(host: &Host, method: Method, server: &RealServer) -> Result<()> {
     netns.run("ipvsadm", &["-a", "-t", &service, "-r", &server, how]).map(drop)
 }
 
-/// Drops the packets that the two hosts forward where their cables end. The agent's checks go on.
+/// Returns sinks that drop the packets forwarded by the two hosts at their switch ports. The agent's health checks
+/// still get through.
 fn ends(method: Method, server: &RealServer) -> Vec<End> {
     let end = |name: &str, port: &str, frames: &str| End {
         name: name.into(),
@@ -173,7 +174,7 @@ fn ends(method: Method, server: &RealServer) -> Vec<End> {
     }
 }
 
-/// A segment from or to each client.
+/// Builds one TCP segment from or to each client.
 fn frames(to: Mac, ends: impl Fn(SocketAddr) -> (SocketAddr, SocketAddr)) -> Vec<Vec<u8>> {
     let frame = |client: IpAddr| {
         let (from, at) = ends(SocketAddr::new(client, 4000));

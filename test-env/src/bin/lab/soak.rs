@@ -1,5 +1,5 @@
-//! Four real agents for hours among moves, deaths, reloads, restarts, commands and floods: no resource may grow, no number may be
-//! answered twice, and no connection may break but those of a host that dies.
+//! Runs four real agents for hours through maintenance operations, host failures, reloads, restarts, commands and
+//! floods. No resource may leak, no query may be answered twice, and no connection may break unless its host fails.
 //!
 //! Run it with `test-env/bench/soak`.
 
@@ -22,7 +22,7 @@ pub struct Options {
     /// Run for 45 seconds only.
     #[arg(long)]
     quick: bool,
-    /// Seed of all random choices.
+    /// Seed for all random choices.
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
     /// CPU limit for the whole run, in percent of one CPU.

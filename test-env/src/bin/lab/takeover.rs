@@ -1,5 +1,5 @@
-//! One address on two hosts: the time without an answer when a host dies, and the number of living hosts taken for dead while the
-//! processors are busy. By onemac and by keepalived.
+//! Compares onemac and keepalived with one VIP on two hosts. It measures the outage when a host fails, and how often a
+//! live host is declared down while the CPUs are busy.
 //!
 //! Run it with `test-env/bench/takeover`.
 
@@ -17,16 +17,17 @@ use onemac_test_env::{Lab, Plan, Process, addr};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
-/// Clients that ask every 10 ms: an outage is measured to within that.
+/// Each client sends a query every 10 ms, which is the resolution of the outage measurement.
 const ASKING: Load = Load { v4: 50, v6: 0, every: Duration::from_millis(10) };
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Program that keeps the address alive.
+/// The high-availability software that manages the VIP.
 #[derive(Clone, Copy)]
 enum Keeper {
-    /// One host has the address, and advertises itself at this interval in milliseconds.
+    /// One host holds the VIP and sends VRRP advertisements at this interval, in milliseconds.
     Keepalived(u32),
-    /// Both hosts have the address, with this heartbeat and lease in milliseconds, or the defaults.
+    /// Both hosts hold the VIP. The values are the heartbeat interval and the lease in milliseconds, or `None` for the
+    /// defaults.
     Onemac(Option<(u32, u32)>),
 }
 
@@ -64,7 +65,7 @@ pub struct Options {
 #[derive(Serialize)]
 struct Figures {
     keeper: String,
-    /// The longest time without an answer of any client, for each cut, sorted.
+    /// The longest outage of any client in each power cut, sorted.
     outages_ms: Vec<u128>,
     load_minutes: u64,
     false_takeovers: usize,
@@ -106,7 +107,7 @@ pub fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-/// Reads a heartbeat and a lease.
+/// Parses a `HEARTBEAT/LEASE` pair.
 fn timing(text: &str) -> Result<(u32, u32)> {
     let (heartbeat, lease) = text.split_once('/').context("expected HEARTBEAT/LEASE, for example 50/250")?;
     Ok((heartbeat.parse()?, lease.parse()?))
@@ -121,7 +122,7 @@ impl Keeper {
         }
     }
 
-    /// Starts two hosts that keep the address; returns the programs that they run besides agents.
+    /// Starts two hosts that manage the VIP. Returns the lab and any processes that the hosts run other than agents.
     fn start(self) -> Result<(Lab, Vec<Process>)> {
         let mut plan = Plan::hosts(2);
         plan.definition.vips = vec![addr::VIP4.into()];
@@ -146,7 +147,7 @@ impl Keeper {
         Ok((lab, programs))
     }
 
-    /// Number of times that a host has taken over so far, or taken another one for dead, by the logs.
+    /// Returns how many times a host has taken over or declared its peer down so far, according to the logs.
     fn takeovers(self, lab: &Lab) -> Result<usize> {
         let mut count = 0;
         for host in lab.hosts() {
@@ -178,7 +179,7 @@ impl Figures {
     }
 }
 
-/// Cuts the power of the first host, which with keepalived has the address; returns the outage in milliseconds.
+/// Cuts the power of the first host, which holds the VIP under keepalived. Returns the outage in milliseconds.
 fn cut(keeper: Keeper) -> Result<u128> {
     let (lab, _programs) = keeper.start()?;
     let clients = Clients::start(lab.clients(), ASKING)?;
@@ -188,7 +189,7 @@ fn cut(keeper: Keeper) -> Result<u128> {
     served(Instant::now())?;
     let cut = Instant::now();
     lab.host(1).power_off()?;
-    // Answers from before the cut are still under way.
+    // Replies from before the power cut are still in flight.
     sleep(ASKING.every * 10);
     served(Instant::now())?;
     let healed = Instant::now();
@@ -196,7 +197,8 @@ fn cut(keeper: Keeper) -> Result<u128> {
     Ok(silence.length.as_millis())
 }
 
-/// Runs all keepers at once beside programs that burn time, without a death: takeovers, numbers lost, and numbers sent.
+/// Runs all setups at once alongside busy loops, without any host failure. Returns the number of takeovers, lost
+/// queries and sent queries for each setup.
 fn load(keepers: &[Keeper], span: Duration, loops: usize) -> Result<Vec<(usize, usize, usize)>> {
     if span.is_zero() {
         return Ok(vec![(0, 0, 0); keepers.len()]);

@@ -1,7 +1,7 @@
-//! A cluster that is upgraded host by host, and downgraded again: long connections, new ones and queries meanwhile, with a drain,
-//! a reload and a death while two releases serve side by side.
+//! Upgrades a cluster one host at a time and then downgrades it again, under a load of long-lived connections, new
+//! connections and queries. A drain, a reload and a host failure are tested while both releases are serving.
 //!
-//! Run it with `test-env/upgrade`, which names the programs: `ONEMAC_BIN` and `ONEMAC_NEXT_BIN`.
+//! Run it with `test-env/upgrade`, which passes the two binaries in `ONEMAC_BIN` and `ONEMAC_NEXT_BIN`.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -26,7 +26,8 @@ pub struct Options {
     queries: u32,
 }
 
-/// Each host changes its program twice. While both releases run, hosts of both are drained, and all read another definition.
+/// Returns a script in which each host switches binaries twice. While both releases are running, hosts of each release
+/// are drained and all hosts reload a changed configuration.
 fn script() -> Script {
     let mixed = [
         Move::Drain(1),
@@ -43,7 +44,7 @@ fn script() -> Script {
     Script { seed: 1, moves }
 }
 
-/// Sends numbered queries while the cluster makes the moves.
+/// Sends numbered queries while the script's operations run on the cluster.
 fn queries(plan: &Plan, script: &Script, per_second: u32) -> Result<(Results, Duration)> {
     let lab = Lab::build(plan)?;
     let mut operator = Operator::prepare(&lab, script.seed)?;
