@@ -1,7 +1,8 @@
-//! Several agents on one host, each for a definition and a device of its own: the names that keep them apart.
+//! Per-instance resource names, which let several agents run on one host, each with its own configuration and
+//! interface.
 //!
-//! A process deals with one instance, which the command line chooses before anything else happens. Without a choice it is the
-//! unnamed one.
+//! A process works with exactly one instance, selected on the command line before anything else happens. The default is
+//! the unnamed instance.
 
 use std::path::Path;
 use std::sync::OnceLock;
@@ -12,22 +13,22 @@ use onemac_rules::netlink::{Error, Netfilter};
 
 use crate::util::error::Result;
 
-/// Longest name: a device's name has 15 bytes, and begins with `onemac0-`.
+/// Maximum length of an instance name. Interface names are limited to 15 bytes, including the `onemac0-` prefix.
 const NAME_MAX: usize = 7;
 
 static NAMES: OnceLock<Names> = OnceLock::new();
 
-/// Names of what belongs to an instance.
+/// Names of the resources that belong to an instance.
 pub struct Names {
-    /// The systemd unit, and the run directory in /run.
+    /// Name of the systemd unit and of the run directory under /run.
     pub unit: String,
-    /// The nftables tables.
+    /// Name of the nftables tables.
     pub table: String,
-    /// The device with the shared addresses.
+    /// Name of the interface that holds the VIPs.
     pub shared: String,
-    /// The device with the real servers' gateway.
+    /// Name of the interface that holds the real servers' gateway address.
     pub gateway: String,
-    /// `-NAME`; empty for the unnamed instance.
+    /// The suffix `-NAME`, or an empty string for the unnamed instance.
     pub suffix: String,
 }
 
@@ -40,7 +41,7 @@ impl Names {
         Names { unit, table, shared, gateway, suffix }
     }
 
-    /// Whether a device of this name is one of another instance.
+    /// Returns whether the interface with this name belongs to another instance.
     pub fn is_others(&self, device: &str) -> bool {
         is_agents_device(device) && device != self.shared && device != self.gateway
     }
@@ -51,7 +52,7 @@ pub fn names() -> &'static Names {
     NAMES.get_or_init(|| Names::of(None))
 }
 
-/// Checks the name of an instance.
+/// Validates an instance name.
 pub fn name(text: &str) -> std::result::Result<String, String> {
     let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     match (1..=NAME_MAX).contains(&text.len()) && text.chars().all(fits) {
@@ -60,8 +61,8 @@ pub fn name(text: &str) -> std::result::Result<String, String> {
     }
 }
 
-/// Chooses the instance of this process. Its run directory is called `onemac@NAME`, so that no command takes the files of one
-/// instance and the devices of another.
+/// Selects the instance for this process. The run directory must be named `onemac@NAME`, so that a command cannot
+/// combine the files of one instance with the interfaces of another.
 pub fn choose(named: Option<&str>, run_dir: Option<&Path>) -> std::result::Result<(), String> {
     let of_dir = run_dir.map(|dir| dir.file_name()?.to_str()?.strip_prefix("onemac@"));
     let chosen = of_dir.unwrap_or(named).map(name).transpose()?;
@@ -75,24 +76,25 @@ pub fn choose(named: Option<&str>, run_dir: Option<&Path>) -> std::result::Resul
     }
 }
 
-/// Opens a connection to the rules of this instance.
+/// Opens a netfilter connection for this instance's tables.
 pub fn rules() -> std::result::Result<Netfilter, Error> {
     Ok(Netfilter::open()?.named(&names().table))
 }
 
-/// Returns the names of the devices that agents have made on this host, whether they run or were killed.
+/// Returns the names of all interfaces that agents have created on this host, including those left behind by a killed
+/// agent.
 pub fn devices() -> Vec<String> {
     let Ok(all) = nix::net::if_::if_nameindex() else { return Vec::new() };
     let names = all.iter().map(|device| device.name().to_string_lossy().into_owned());
     names.filter(|name| is_agents_device(name)).collect()
 }
 
-/// Whether another instance has devices on this host.
+/// Returns whether another instance has interfaces on this host.
 pub fn has_others() -> bool {
     devices().iter().any(|device| names().is_others(device))
 }
 
-/// Names the agent of a device, and the way to remove it.
+/// Returns a message saying which agent owns an interface and how to remove the interface.
 pub fn whose(device: &str) -> String {
     let name = device.split_once('-').map(|(_, name)| name);
     let (unit, flag) =
@@ -102,7 +104,7 @@ pub fn whose(device: &str) -> String {
     )
 }
 
-/// Refuses IPVS for a named instance: its marks, timeouts and daemons exist once on a host.
+/// Rejects IPVS for named instances, because its firewall marks, timeouts and sync daemons are global to the host.
 pub fn refuse_ipvs(definition: &Definition) -> Result<()> {
     let mut services = definition.services.iter();
     match services.find(|s| s.backends.as_ref().is_some_and(|b| b.forwarded_by() == Engine::Ipvs)) {

@@ -1,9 +1,10 @@
-//! The cluster's secret file: the secret that this host sends with, perhaps a second one that it accepts, and the seed of the
-//! client hash.
+//! The cluster's secret file. It holds the secret that this host sends with, an optional second secret that it also
+//! accepts, and the seed of the client hash.
 //!
-//! A line is a secret (64 hex digits), `seed` and 64 hex digits, a `#` comment, or empty. The seed is derived from a secret that
-//! stands alone. While a second secret is accepted, during a change, the seed has a line of its own, and it outlives the old
-//! secret: hosts of different seeds would disagree about slices.
+//! Each line is a secret (64 hex digits), `seed` followed by 64 hex digits, a `#` comment, or empty. If the file
+//! contains only a secret, the seed is derived from it. During a rotation, when two secrets are accepted, the seed is
+//! written on its own line. That line is kept after the old secret is removed, because hosts with different seeds would
+//! map clients to different slices.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -17,29 +18,29 @@ use crate::util::random;
 const ADD: &str = "onemac keygen --add";
 const DROP: &str = "onemac keygen --drop";
 
-/// One shared secret: 32 bytes. Never printed.
+/// A 32-byte shared secret. It is never printed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret([u8; 32]);
 
-/// Public name of a secret, by which operators and agents distinguish secrets.
+/// Public identifier that operators and agents use to distinguish secrets.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SecretId(pub [u8; 4]);
 
-/// Contents of the secret file: one secret, or two. This host sends with the first to every host that accepts it.
+/// Contents of the secret file: one or two secrets. This host uses the first one with every host that accepts it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secrets {
     first: Secret,
     second: Option<Secret>,
-    /// Key whose beginning is the seed of the client hash.
+    /// Key whose leading bytes are the seed of the client hash.
     hash_key: [u8; 32],
 }
 
-/// Key by which agents authenticate messages, and its name.
+/// A message authentication key and the ID of the secret it was derived from.
 #[derive(Clone)]
 pub struct Key {
-    /// Name of the secret.
+    /// ID of the secret.
     pub id: SecretId,
-    /// Key for datagrams, from which that for frames is derived.
+    /// Key for gossip datagrams. The key for frames is derived from it.
     pub gossip: [u8; 32],
 }
 
@@ -68,12 +69,12 @@ impl Secret {
 }
 
 impl Secrets {
-    /// Returns the contents of a file with this secret alone and no `seed` line.
+    /// Creates the contents of a file that has only this secret and no `seed` line.
     pub fn of(secret: Secret) -> Self {
         Secrets { hash_key: secret.hash_key(), first: secret, second: None }
     }
 
-    /// Parses the text of a secret file; the error names the line.
+    /// Parses the text of a secret file. Errors include the line number.
     pub fn parse(text: &str) -> std::result::Result<Self, String> {
         let mut secrets: Vec<(usize, Secret)> = Vec::new();
         let mut seed: Option<(usize, [u8; 32])> = None;
@@ -117,7 +118,7 @@ impl Secrets {
         Ok(Secrets { first, second: second.map(|(_, secret)| secret), hash_key })
     }
 
-    /// Reads the file. Refuses one that other users than its owner can read.
+    /// Reads the secret file, and rejects it if anyone other than its owner can read it.
     pub fn load(path: &Path) -> Result<Self> {
         let shown = path.display();
         let opened = File::open(path).and_then(|file| file.metadata().map(|metadata| (file, metadata)));
@@ -147,40 +148,41 @@ impl Secrets {
         Self::parse(&text).map_err(|why| usage!("invalid secret file {shown}: {why}"))
     }
 
-    /// Returns the seed of the client hash. It is secret, so that no outsider can choose clients that all fall on one host.
+    /// Returns the seed of the client hash. It is secret so that an attacker cannot pick client addresses that all map
+    /// to one host.
     pub fn hash_seed(&self) -> u32 {
         let [a, b, c, d, ..] = self.hash_key;
         u32::from_le_bytes([a, b, c, d])
     }
 
-    /// Returns the key that begins with the seed, and is too long to be guessed.
+    /// Returns the full key that the seed is taken from, which is too long to guess.
     pub fn hash_key(&self) -> &[u8; 32] {
         &self.hash_key
     }
 
-    /// Returns the keys of the accepted secrets; this host sends with the first.
+    /// Returns the keys of the accepted secrets. This host sends with the first one.
     pub fn keys(&self) -> Vec<Key> {
         [Some(&self.first), self.second.as_ref()].into_iter().flatten().map(Secret::key).collect()
     }
 
-    /// Returns the same keys without their names, for frames.
+    /// Returns the same keys without their IDs, for authenticating frames.
     pub fn frame_keys(&self) -> Vec<[u8; 32]> {
         self.keys().into_iter().map(|key| key.gossip).collect()
     }
 
-    /// Returns the names of the accepted secrets; this host sends with the first.
+    /// Returns the IDs of the accepted secrets. This host sends with the first one.
     pub fn ids(&self) -> Vec<SecretId> {
         self.keys().iter().map(|key| key.id).collect()
     }
 
-    /// Adds a new first secret; none if there are two already.
+    /// Adds `new` as the first secret. Returns `None` if there are already two secrets.
     #[must_use]
     pub fn with(&self, new: Secret) -> Option<Self> {
         let second = self.second.is_none().then(|| self.first.clone())?;
         Some(Secrets { first: new, second: Some(second), hash_key: self.hash_key })
     }
 
-    /// Removes the second secret; none if there is no second one.
+    /// Removes the second secret. Returns `None` if there is only one.
     #[must_use]
     pub fn without_second(&self) -> Option<Self> {
         self.second.as_ref().map(|_| Secrets { second: None, ..self.clone() })
@@ -206,7 +208,8 @@ impl Secrets {
         text
     }
 
-    /// Replaces the file, or the target of a link, whole or not at all. The owner stays, and only the owner may read the file.
+    /// Atomically replaces the file, or its target if it is a symlink. The new file keeps the same owner and is
+    /// readable only by that owner.
     pub fn replace(&self, path: &Path) -> Result<()> {
         let cannot = |e| failed!("cannot write {}: {e}", path.display());
         let path = &path.canonicalize().map_err(cannot)?;
@@ -214,7 +217,7 @@ impl Secrets {
         name.push(".new");
         let new = path.with_file_name(name);
         let owner = fs::metadata(path).map_err(cannot)?;
-        // A file left by a failed attempt may have another mode.
+        // A file left over from a failed attempt may have different permissions.
         let _ = fs::remove_file(&new);
         let write = || {
             let mut file = File::options().write(true).create_new(true).mode(0o600).open(&new)?;
@@ -227,7 +230,8 @@ impl Secrets {
             let _ = fs::remove_file(&new);
             cannot(error)
         })?;
-        // The new name must outlive a power cut too. A failure is ignored: the file is already in place.
+        // Sync the directory so that the rename survives a power failure. Errors are ignored because the file is
+        // already in place.
         let _ = path.parent().map(|directory| File::open(directory)?.sync_all());
         Ok(())
     }
@@ -249,7 +253,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// Parses 64 hex digits, as many as a BLAKE3 hash has.
+/// Parses 64 hex digits, which is the length of a BLAKE3 hash.
 fn bytes(text: &str) -> Option<[u8; 32]> {
     blake3::Hash::from_hex(text).ok().map(Into::into)
 }
@@ -267,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_sixty_four_hex_digits() {
+    fn secret_must_be_64_hex_digits() {
         let hex = "00ff".repeat(16);
         assert_eq!(Secrets::parse(&format!(" {hex}\n")).unwrap().first.0[..2], [0, 255]);
         for wrong in ["00", &hex[1..], &format!("{hex}00"), &hex.replace('f', "g")] {
@@ -277,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_two_secrets_is_said_with_its_line() {
+    fn parse_errors_include_line_numbers() {
         let [a, b, c] = [1, 2, 3].map(|n| secret(n).to_hex());
         let seed = format!("seed {c}");
         assert!(
@@ -293,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn seed_key_and_name_are_derived_apart() {
+    fn seed_key_and_id_are_derived_independently() {
         let [one, other] = [1, 2].map(|n| Secrets::of(secret(n)));
         assert_ne!(one.hash_seed(), other.hash_seed());
         assert_ne!(one.keys()[0].gossip[..4], one.hash_seed().to_le_bytes());
@@ -302,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn the_seed_stays_through_every_change() {
+    fn seed_survives_rotation() {
         let mut now = Secrets::of(secret(1));
         let seed = now.hash_seed();
         assert_eq!(now.to_text(), format!("{}\n", secret(1).to_hex()), "a plain file stays plain");
@@ -321,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_replaced_whole_and_stays_its_owners() {
+    fn replace_writes_owner_only_file() {
         let path = tempfile::tempdir().unwrap();
         let path = path.path().join("file");
         fs::write(&path, "old").unwrap();
@@ -331,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_stays_a_link_and_a_failure_leaves_nothing() {
+    fn replace_keeps_symlink_and_cleans_up_on_failure() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         let [file, link, kept] = ["file", "link", "kept"].map(|name| directory.join(name));

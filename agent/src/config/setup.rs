@@ -1,4 +1,4 @@
-//! From files to the context of an agent: the definition, the secret, and everything derived from them.
+//! Builds the agent's context from its files: the configuration, the secret, and everything derived from them.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -18,10 +18,11 @@ use crate::director::{as_client, forwards};
 use crate::kernel::addresses;
 use crate::util::error::{Failure, Result};
 
-/// Size of the largest file that is read as a definition. The largest definition has some hundred KiB.
+/// Maximum size of a config file. The largest possible configuration is a few hundred KiB.
 const DEFINITION_MAX: u64 = 16 << 20;
 
-/// Reads and validates the definition in `file`, for every command but `check`, so that all accept the same ones.
+/// Reads and validates the configuration in `file`. Every command except `check` uses this, so they all accept the same
+/// files.
 pub fn load_definition(file: &Path) -> Result<Definition> {
     let definition = read_definition(file)?;
     let idle = definition.not_yet();
@@ -29,7 +30,8 @@ pub fn load_definition(file: &Path) -> Result<Definition> {
     if idle.is_empty() { Ok(definition) } else { Err(Failure::File(idle.join("\n"))) }
 }
 
-/// Reads and validates a definition for `check`, which also accepts keys that no agent supports yet, and reports them.
+/// Reads and validates a configuration for `check`, which also accepts and reports keys that the agent does not support
+/// yet.
 pub fn read_definition(file: &Path) -> Result<Definition> {
     let bytes = read_at_most(file, DEFINITION_MAX)
         .map_err(|e| usage!("cannot read the config file {}: {e}", file.display()))?;
@@ -39,8 +41,8 @@ pub fn read_definition(file: &Path) -> Result<Definition> {
     instance::refuse_ipvs(&definition).map(|()| definition)
 }
 
-/// Reads a file of at most `max` bytes. A larger one is refused before it is read: the agent's memory is locked, and a reload
-/// must not cost a lease.
+/// Reads a file of at most `max` bytes. Larger files are rejected without being read, because the agent's memory is
+/// locked and a reload must not make it lose its lease.
 fn read_at_most(file: &Path, max: u64) -> io::Result<Vec<u8>> {
     let file = File::open(file)?;
     let mut bytes = Vec::new();
@@ -58,12 +60,13 @@ fn read_at_most(file: &Path, max: u64) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Returns the path of a definition's secret file.
+/// Returns the path of the secret file that the configuration refers to.
 pub fn secret_path(file: &Path, definition: &Definition) -> PathBuf {
     file.parent().unwrap_or(Path::new(".")).join(&definition.secret_file)
 }
 
-/// Returns the host named by `--host`; without that option, the one with the machine's name, or else with one of its addresses.
+/// Returns the host named by `--host`. Without that option, returns the host that matches the machine's hostname or,
+/// failing that, one of its addresses.
 pub fn pick_host<'a>(definition: &'a Definition, wanted: Option<&str>) -> Result<&'a Host> {
     let machine = nix::unistd::gethostname().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
     let found = host_named(definition, wanted.unwrap_or(&machine));
@@ -76,14 +79,14 @@ pub fn pick_host<'a>(definition: &'a Definition, wanted: Option<&str>) -> Result
     })
 }
 
-/// Returns the host whose gossip address this machine has, which may have been renamed since the definition was written.
+/// Finds the host by its gossip address, in case this machine has been renamed since the configuration was written.
 fn by_address(definition: &Definition) -> Option<&Host> {
     let ours: BTreeSet<IpAddr> = addresses::of(None).filter(|ip| !ip.is_loopback()).collect();
     let mut found = definition.hosts.iter().filter(|host| ours.contains(&host.gossip.ip()));
     found.next().filter(|_| found.next().is_none())
 }
 
-/// Reads a list of host names such as `--alive ns1,ns2`; `None` means all.
+/// Resolves a list of host names such as `--alive ns1,ns2`. `None` selects all hosts.
 pub fn alive_hosts(definition: &Definition, alive: Option<&[String]>) -> Result<Vec<String>> {
     let Some(names) = alive else {
         return Ok(definition.hosts.iter().map(|h| h.name.clone()).collect());
@@ -91,7 +94,7 @@ pub fn alive_hosts(definition: &Definition, alive: Option<&[String]>) -> Result<
     names.iter().map(|n| pick_host(definition, Some(n.trim())).map(|h| h.name.clone())).collect()
 }
 
-/// Returns the services for the kernel's rules, with no slice accepted yet.
+/// Returns the services for the kernel ruleset, with no slices accepted yet.
 pub fn kernel_services(definition: &Definition) -> Vec<onemac_rules::Service> {
     let follow = follow(definition);
     let service = |name: String| {
@@ -116,7 +119,7 @@ pub fn kernel_services(definition: &Definition) -> Vec<onemac_rules::Service> {
     services(definition).into_iter().map(service).collect()
 }
 
-/// Returns the properties of a client that decide its slice of a service.
+/// Returns the client properties that are hashed to select a slice for `service`.
 pub fn affinity(definition: &Definition, service: &str) -> Affinity {
     match onemac_decisions::for_core::affinity(definition, service) {
         onemac_config::Affinity::Client => Affinity::Client,
@@ -125,7 +128,7 @@ pub fn affinity(definition: &Definition, service: &str) -> Affinity {
     }
 }
 
-/// Fails with a sentence if the slice of a client depends on its port and none is given.
+/// Returns an error message if the service hashes on the client port and no port was given.
 pub fn needs_port(
     definition: &Definition,
     service: &str,
@@ -140,12 +143,12 @@ pub fn needs_port(
     }
 }
 
-/// Returns the initial kernel state of this host, in which it accepts nothing.
+/// Returns the initial kernel state for this host, in which it accepts no traffic.
 pub fn wanted(definition: &Definition, host: &Host, secrets: &Secrets) -> Wanted {
     Wanted {
         table: &names().table,
         device: host.interface.clone(),
-        // Read later, when the device is looked up.
+        // Filled in later, when the interface is looked up.
         device_mac: MacAddr([0; 6]),
         indexes: Default::default(),
         shared: names().shared.clone(),
@@ -169,27 +172,27 @@ pub fn wanted(definition: &Definition, host: &Host, secrets: &Secrets) -> Wanted
         probes: Some(Probes { port: probe_port(definition), ..Probes::default() }),
         lease: None,
         longest_lease: definition.timing.lease,
-        // Replaced by a random token at the installation.
+        // Replaced with a random token when the rules are installed.
         token: Default::default(),
     }
 }
 
-/// Returns the memory of this machine in KiB; 0 if the kernel does not report it.
+/// Returns this machine's total memory in KiB, or 0 if the kernel does not report it.
 fn memory_kib() -> u64 {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
     total.and_then(|total| total.trim().strip_suffix(" kB")?.parse().ok()).unwrap_or(0)
 }
 
-/// Returns the addresses through which real servers answer, and the device for them.
+/// Returns the gateway addresses that real servers send their replies through, and the interface for those addresses.
 pub fn gateway(definition: &Definition) -> Option<Gateway> {
     let gateways =
         definition.services.iter().filter_map(|service| service.backends.as_ref()?.gateway.as_ref());
     let addresses: BTreeSet<IpAddr> = gateways.clone().map(|gateway| gateway.address).collect();
     Some(Gateway {
-        // All gateways have the same device, or the definition would have been refused.
+        // Config validation guarantees that all gateways use the same interface.
         device: gateways.clone().next()?.interface.clone(),
-        // Read later, when the device is looked up.
+        // Filled in later, when the interface is looked up.
         device_mac: MacAddr([0; 6]),
         shared: names().gateway.clone(),
         mac: gateway_mac(definition.mac.octets().into()),
@@ -197,8 +200,8 @@ pub fn gateway(definition: &Definition) -> Option<Gateway> {
     })
 }
 
-/// Returns the UDP port of delivery probes: that of gossip, which firewalls have open, or the next one that no service has. One
-/// frame goes to all hosts, so all use the same port.
+/// Returns the UDP port for delivery probes. This is the gossip port, which firewalls already allow, or the next port
+/// that no service uses. A single probe frame is delivered to all hosts, so they must all use the same port.
 pub fn probe_port(definition: &Definition) -> u16 {
     let gossip = definition.hosts.iter().map(|host| host.gossip.port()).min().unwrap_or(7946);
     let is_free = |port: &u16| {
@@ -208,7 +211,7 @@ pub fn probe_port(definition: &Definition) -> u16 {
     (gossip..=u16::MAX).chain(1024..gossip).find(is_free).unwrap_or(gossip)
 }
 
-/// Returns every port of a service with each of its protocols.
+/// Returns every protocol and port combination of a service.
 fn ports(service: &onemac_config::Service) -> Vec<(onemac_rules::Protocol, u16)> {
     let ports = || service.ports.iter().flat_map(|range| range.first..=range.last);
     let protocol = |p: &Protocol| match p {
@@ -218,7 +221,7 @@ fn ports(service: &onemac_config::Service) -> Vec<(onemac_rules::Protocol, u16)>
     service.protocols.iter().flat_map(|p| ports().map(move |port| (protocol(p), port))).collect()
 }
 
-/// Returns the services with real servers, and their methods.
+/// Returns the services that have real servers, with their forwarding methods.
 pub fn forwarded(definition: &Definition) -> Vec<(&str, Method)> {
     let services = definition.services.iter();
     services.filter_map(|service| Some((service.name.as_str(), service.backends.as_ref()?.method))).collect()
@@ -231,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_known_with_its_domain_or_without() {
+    fn matches_host_name_with_or_without_domain() {
         let named = |names: &str, wanted: &str| {
             let host = |(n, name): (usize, &str)| {
                 format!("{{ name: {name}, gossip: '192.0.2.{}:7946', interface: eth0 }}", n + 1)
@@ -256,11 +259,11 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_too_large_for_a_definition_is_not_read() {
+    fn rejects_oversized_config_file() {
         let path = tempfile::tempdir().unwrap();
         let path = path.path().join("file");
         let file = File::create(&path).unwrap();
-        // The file takes no room on the disk; reading it would take a GiB of memory.
+        // The file is sparse, so it uses no disk space, but reading it would take 1 GiB of memory.
         file.set_len(1 << 30).unwrap();
         let refused = read_definition(&path).unwrap_err().to_string();
         file.set_len(3).unwrap();
@@ -271,10 +274,11 @@ mod tests {
         assert!(whole == [0; 3] && longer);
     }
 
-    /// A changed digest of the same file would split a cluster during an upgrade. The number is Python's `blake3` of the file's
-    /// bytes, keyed by `derive_key("onemac 2026-11 client hash seed", secret)`.
+    /// If the digest of an unchanged file ever changed, a cluster would split during an upgrade. The expected value was
+    /// computed with Python's `blake3` over the file's bytes, keyed with `derive_key("onemac 2026-11 client hash seed",
+    /// secret)`.
     #[test]
-    fn the_digest_of_a_definition_is_what_it_always_was() {
+    fn config_digest_is_stable() {
         let text = include_str!("../../config/tests/printed.yaml");
         let definition = onemac_config::parse("printed.yaml", text).unwrap();
         let secrets = Secrets::parse(&"0123456789abcdef".repeat(4)).unwrap();
@@ -282,10 +286,10 @@ mod tests {
         assert_eq!(format!("{:032x}", u128::from_be_bytes(digest)), "332115805c0cf7e5052056a2a1af96db");
     }
 
-    /// docs/reference/configuration.md says of each key whether `onemac reload` accepts a change.
+    /// docs/reference/configuration.md states for each key whether `onemac reload` can change it.
     #[test]
-    fn the_manual_knows_what_a_reload_takes() {
-        // By table of the manual: one key with another value than in the definition below.
+    fn docs_match_reloadable_keys() {
+        // For each key in each table of the manual, an edit that changes its value in the configuration below.
         let other = [
             ("## Top level", "cluster", "cluster: a", "cluster: b"),
             ("## Top level", "secret_file", "secret_file: s", "secret_file: t"),

@@ -1,4 +1,4 @@
-//! The client of the control socket.
+//! Client for the control socket.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,15 +17,15 @@ use super::{GIVES_UP, socket_path};
 use crate::util::clock;
 use crate::util::error::{Failure, Result};
 
-/// Time limit for an answer; an agent that exceeds it is hung or stopped.
+/// Response timeout. An agent that takes longer is hung or suspended.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Reads from the agent of this run directory.
+/// Sends a GET request to the agent that uses this run directory.
 pub async fn ask<T: DeserializeOwned>(run_dir: &Path, question: &str) -> Result<T> {
     understand(run_dir, send(run_dir, Request::get(question), Bytes::new())).await
 }
 
-/// Sends a command to the agent of this run directory.
+/// Sends a command to the agent that uses this run directory.
 pub async fn tell<T: DeserializeOwned>(run_dir: &Path, what: &str, body: &impl Serialize) -> Result<T> {
     let body = serde_json::to_vec(body).map_err(Failure::failed)?;
     let gives_up = (clock::now() + PATIENCE).0;
@@ -33,13 +33,13 @@ pub async fn tell<T: DeserializeOwned>(run_dir: &Path, what: &str, body: &impl S
     understand(run_dir, send(run_dir, request, body.into())).await
 }
 
-/// Turns a hang-up of the agent (it restarts) into an error of the write while this value lives; SIGPIPE would end the command
-/// without a word.
+/// Guard that ignores SIGPIPE, so that a write returns an error if the agent closes the connection (for example on
+/// restart). Otherwise the signal would kill the command silently.
 struct HangupIsError(Option<SigHandler>);
 
 impl HangupIsError {
     fn begin() -> Self {
-        // SAFETY: ignoring SIGPIPE needs no handler.
+        // SAFETY: ignoring SIGPIPE does not install a handler.
         Self(unsafe { signal(Signal::SIGPIPE, SigHandler::SigIgn) }.ok())
     }
 }
@@ -47,7 +47,7 @@ impl HangupIsError {
 impl Drop for HangupIsError {
     fn drop(&mut self) {
         if let Some(former) = self.0 {
-            // SAFETY: this action was in force before.
+            // SAFETY: this restores the previously installed signal action.
             let _ = unsafe { signal(Signal::SIGPIPE, former) };
         }
     }

@@ -1,7 +1,7 @@
-//! The messages that the control socket, gossip and the daemon share, and the version of the protocol.
+//! Message types shared by the control socket, gossip and the daemon, and the protocol version.
 //!
-//! An agent's answers to an operator are JSON. Keys may be added, never renamed: other people's tools read them
-//! (docs/reference/configuration.md and the command line's contract).
+//! The agent's responses to operators are JSON. Keys may be added but never renamed, because third-party tools depend
+//! on them (see docs/reference/configuration.md and the CLI contract).
 
 mod fault;
 
@@ -19,10 +19,10 @@ pub use onemac_decisions::commands::AdminCommand;
 pub use onemac_decisions::health::{HELD_OUT, UNTRIED};
 pub use onemac_decisions::message::VERSION;
 
-/// Text of `onemac --version` after the name.
+/// Returns the text that `onemac --version` prints after the binary name.
 ///
-/// Before `onemac restart`, the running agent reads the new binary's version to see whether it can take over. Release 0.2 looks
-/// for `(protocol 7)` anywhere in the text, and release 0.1 at its end.
+/// Before `onemac restart`, the running agent reads the new binary's version to check that it can take over. Release
+/// 0.2 looks for `(protocol 7)` anywhere in the text, while release 0.1 expects it at the end.
 pub fn version_text() -> String {
     let (release, xdp) =
         (env!("CARGO_PKG_VERSION"), if onemac_xdp::BUILT { "" } else { ", built without XDP" });
@@ -31,116 +31,117 @@ pub fn version_text() -> String {
     )
 }
 
-/// Whether a binary with this `--version` text can talk to the other hosts of the cluster.
+/// Returns whether a binary with this `--version` text can communicate with the other hosts in the cluster.
 pub fn speaks_ours(version: &str) -> bool {
     version.contains(&format!("(protocol {VERSION})"))
 }
 
 impl Status {
-    /// Returns the part of all slices of all services that a host accepts, from 0 to 1. A service that is off has none.
+    /// Returns the fraction (0 to 1) of slices that a host accepts across all services. Services that are off are not
+    /// counted.
     pub fn share(&self, host: &Host) -> f64 {
         let services = self.services.iter().filter(|service| service.mode != "off").count().max(1) as u32;
         f64::from(host.slices.values().sum::<u32>()) / f64::from((self.slices * services).max(1))
     }
 }
 
-/// `onemac status --json`.
+/// Output of `onemac status --json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Status {
     pub cluster: String,
     pub host: String,
     /// State of the host: `joining`, `serving`, `draining`, `leaving` or `left`.
     pub state: String,
-    /// View with which this host computes.
+    /// The view that this host is currently using.
     pub view: View,
-    /// Time for which the kernel would still accept if the agent died now.
+    /// How long the kernel would keep accepting traffic if the agent crashed now.
     pub lease_ms: u64,
-    /// Time of silence after which a host counts as gone.
+    /// How long a host can be silent before it is considered down.
     #[serde(default)]
     pub expiry_ms: u64,
     pub hosts: Vec<Host>,
-    /// Hosts that were taken out of the definition and still run.
+    /// Hosts that have been removed from the configuration but are still running.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leaving: Vec<String>,
     pub services: Vec<Service>,
-    /// Delivery probes received, by receiving host, then by sending host.
+    /// Delivery probes received, keyed by receiving host and then by sending host.
     #[serde(default)]
     pub sees: BTreeMap<String, BTreeMap<String, Sees>>,
-    /// Faults in the cluster, with advice.
+    /// Cluster-wide problems, with advice.
     pub problems: Vec<Problem>,
-    /// The same faults, and those of this machine.
+    /// The cluster-wide problems, plus those specific to this machine.
     #[serde(default)]
     pub warnings: Vec<Warning>,
-    /// States that are no fault, but matter to an operator.
+    /// Conditions that are not faults but that an operator should know about.
     #[serde(default)]
     pub notes: Vec<Warning>,
-    /// Connections of the whole host; none where the kernel has no conntrack.
+    /// Host-wide conntrack usage, or `None` if the kernel has no conntrack support.
     pub conntrack: Option<Conntrack>,
-    /// How the service device drops other hosts' packets by XDP: `off`, `native` or `generic`.
+    /// XDP mode in which the service interface drops other hosts' packets: `off`, `native` or `generic`.
     #[serde(default)]
     pub xdp: String,
-    /// Packets dropped by that program; none without one.
+    /// Number of packets dropped by the XDP program, or `None` if none is attached.
     pub xdp_dropped: Option<u64>,
     pub incarnation: u64,
-    /// Number of the program's run; grows with every start, also within one incarnation.
+    /// Run number of the agent process. It increases on every start, even within one incarnation.
     pub run: u64,
-    /// Name of the definition in force.
+    /// ID of the active configuration.
     pub definition: String,
-    /// Definition that waits for other hosts.
+    /// Staged configuration that is waiting for other hosts to load it.
     pub staged: Option<Staged>,
-    /// Slices that have moved on and may have connections left here.
+    /// Slices that have been handed over but may still have connections on this host.
     pub moving: Vec<Moving>,
     pub slices: u32,
-    /// Name of the service device.
+    /// Name of the service interface.
     #[serde(default)]
     pub device: String,
     #[serde(default)]
     pub counters: Counters,
     pub mac: String,
     pub vips: Vec<IpAddr>,
-    /// Names of the secrets that this host accepts; it uses the first with every host that accepts that.
+    /// IDs of the secrets that this host accepts. It uses the first one with every host that accepts it.
     #[serde(default)]
     pub secrets: Vec<String>,
-    /// Program that runs as the agent.
+    /// Information about the agent process.
     #[serde(default)]
     pub program: Program,
     #[serde(default)]
     pub protocol: Protocol,
 }
 
-/// The protocols between hosts.
+/// Cluster protocol versions in use.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Protocol {
-    /// Latest protocol that this host speaks.
+    /// Newest protocol version that this host supports.
     pub speaks: u8,
-    /// Latest protocol that every living host speaks.
+    /// Newest protocol version that all live hosts support.
     pub cluster: u8,
-    /// Living hosts that speak an earlier protocol than this host.
+    /// Live hosts that only support an older protocol version than this host.
     pub waits_for: Vec<String>,
 }
 
-/// An agent as a process.
+/// Information about the agent process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
-    /// Version as `onemac --version` prints it.
+    /// Version, as printed by `onemac --version`.
     pub version: String,
     pub pid: u32,
-    /// File of the cluster definition.
+    /// Path of the config file.
     pub config: PathBuf,
 }
 
-/// Counts since the agent's program started.
+/// Counters since the agent process started.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Counters {
-    /// Start of the program, in seconds since 1970.
+    /// Process start time, in seconds since the Unix epoch.
     pub started_s: u64,
-    /// Leases that ran out while the agent was running.
+    /// Number of leases that expired while the agent was running.
     pub leases_lapsed: u64,
     pub renewals: u64,
-    /// Number of views that this host has computed with.
+    /// Number of views that this host has used.
     pub views: u64,
-    /// Number of times that a host was silent for too long.
+    /// Number of times a host was declared down because its heartbeats stopped.
     pub hosts_gone: u64,
     pub slices_acquired: u64,
     pub slices_released: u64,
@@ -150,34 +151,35 @@ pub struct Counters {
     /// Results of health checks, by service.
     pub checks: BTreeMap<String, Tries>,
     pub checks_lost: u64,
-    /// Events that the command of `on_event` has accepted, and those that it has not.
+    /// Number of events that were, and were not, delivered to the `on_event` command.
     pub events_delivered: u64,
     pub events_undelivered: u64,
     pub log_lines_lost: u64,
-    /// Packets, by service. The agent leaves this empty: the reader of the status fills it in with [`crate::observe::traffic::Counters`].
+    /// Packet counts by service. The agent leaves this empty, and the client that reads the status fills it in using
+    /// [`crate::observe::traffic::Counters`].
     pub packets: Option<BTreeMap<String, Packets>>,
 }
 
-/// Outcome of packets for the shared addresses since the kernel's rules were installed.
+/// Counts of VIP packets by outcome, since the kernel rules were installed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Packets {
     pub accepted: u64,
-    /// Packets dropped because another host has the client, or no host the lease.
+    /// Packets dropped because the client belongs to another host, or because there is no valid lease.
     pub rejected: u64,
-    /// Packets sent on to the new owner of their slice.
+    /// Packets relayed to the new owner of their slice.
     pub relayed: u64,
 }
 
-/// Changes of slices in the kernel.
+/// Statistics on slice updates committed to the kernel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Commits {
     pub done: u64,
     pub refused: u64,
-    /// Total time of all commits, in seconds.
+    /// Total time spent in commits, in seconds.
     pub seconds: f64,
 }
 
-/// Number of checks of a service, by result.
+/// Number of health checks of a service, by result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tries {
     pub passed: u64,
@@ -190,75 +192,77 @@ pub struct Conntrack {
     pub max: u64,
 }
 
-/// A definition that comes into force when every living host has it.
+/// A configuration that becomes active once every live host has loaded it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Staged {
     pub definition: String,
-    /// Hosts that have not read the definition.
+    /// Hosts that have not loaded the configuration yet.
     pub waits_for: Vec<String>,
 }
 
-/// Slice that has moved on.
+/// A slice that has been handed over to another host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Moving {
     pub service: String,
     pub slice: u32,
-    /// Connections that the last conntrack scan has found; none before the first.
+    /// Number of connections found by the last conntrack scan, or `None` before the first scan.
     pub connections: Option<u32>,
-    /// Age of the oldest connection in seconds; none if unknown.
+    /// Age of the oldest connection in seconds, or `None` if unknown.
     pub oldest_s: Option<u64>,
-    /// Time until the slice is closed, whatever is left, in seconds.
+    /// Seconds until the slice is closed, even if connections remain.
     pub closes_in_s: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// Name of the view; none while the host joins.
+    /// ID of the view, or `None` while the host is joining.
     pub id: Option<String>,
-    /// Whether every host of the view computes with it.
+    /// Whether every host in the view is using this view.
     pub agreed: bool,
-    /// Time since they last agreed; 0 if they agree.
+    /// Time since the hosts last agreed, or 0 if they currently agree.
     #[serde(default)]
     pub disagreed_ms: u64,
 }
 
-/// A host as seen from this one.
+/// A cluster member, as seen by the local host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Host {
     pub name: String,
-    /// State as in [`Status::state`], or `gone` (silent for longer than its lease lasts) or `unknown` (never heard).
+    /// One of the states in [`Status::state`], or `gone` (silent for longer than its lease) or `unknown` (never seen).
     pub state: String,
-    /// Whether a message of the host has arrived within the expiry.
+    /// Whether a message from the host has arrived within the expiry time.
     pub alive: bool,
     pub weight: u8,
-    /// Time since the last message of the host; none if there was none.
+    /// Time since the last message from the host, or `None` if none has arrived.
     pub heard_ms: Option<u64>,
-    /// Time since the last frame of the host on the service wire; none if there was none.
+    /// Time since the last frame from the host on the service network, or `None` if none has arrived.
     pub wire_ms: Option<u64>,
-    /// Time since the host's last delivery probe arrived here; none if none did.
+    /// Time since the last delivery probe from the host, or `None` if none has arrived.
     pub seen_ms: PerVersion<Option<u64>>,
-    /// Whether clients reach other hosts but not this one, so that it gives its slices up.
+    /// Whether the host receives no client traffic while other hosts do, which makes it release its slices.
     pub blind: bool,
     /// Number of slices that the host reports as accepted, by service.
     pub slices: BTreeMap<String, u32>,
-    /// Number of slices that have moved on and may have connections left on the host.
+    /// Number of slices that have been handed over but may still have connections on the host.
     pub moving: u32,
-    /// Number of those connections, by the host's last conntrack scan.
+    /// Number of connections in those slices, according to the host's last conntrack scan.
     pub connections: u32,
-    /// Age of the oldest of them in seconds; 0 if unknown.
+    /// Age of the oldest of those connections in seconds, or 0 if unknown.
     pub oldest_s: u32,
-    /// Services that an operator has taken from the host.
+    /// Services that an operator has drained on the host.
     pub drained: Vec<String>,
-    /// Whether the host may serve each service, and why not.
+    /// For each service, whether the host may serve it and, if not, why.
     pub services: BTreeMap<String, Standing>,
-    /// Name of the secret that the host last used with this one; none if no message came directly, or for this host.
+    /// ID of the secret that the host last used with the local host. `None` for the local host itself, or if no message
+    /// has arrived directly.
     pub secret: Option<String>,
-    /// Names of the secrets that the host accepts, its preferred one first; empty if it has not reported them.
+    /// IDs of the secrets that the host accepts, preferred one first. Empty if the host has not reported them.
     pub secrets: Vec<String>,
 }
 
-/// Age of the last report that a host receives another one's delivery probes; none if it does not receive them.
+/// Age of the latest report that one host is receiving another's delivery probes. A field is `None` if the probes are
+/// not being received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sees {
     pub v4_ms: Option<u64>,
@@ -268,14 +272,14 @@ pub struct Sees {
 /// Whether a host may serve a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Standing {
-    /// Whether the host may serve, its health apart.
+    /// Whether the host may serve the service, regardless of its health.
     pub eligible: bool,
-    /// Whether the service is healthy on the host; true without a check.
+    /// Whether the service is healthy on the host. Always true if it has no health check.
     pub healthy: bool,
-    /// Reason why the host serves nothing of the service, or serves it although it is unhealthy.
+    /// Why the host is not serving the service, or why it is serving despite being unhealthy.
     pub why: Option<String>,
-    /// Number of the service's slices that have moved on and may have connections left on the host; none if an older agent has
-    /// answered.
+    /// Number of the service's slices that have been handed over but may still have connections on the host. `None` if
+    /// the response came from an older agent.
     pub moving: Option<u32>,
 }
 
@@ -287,38 +291,38 @@ pub struct Service {
     pub mode: String,
     /// Number of slices that this host's kernel accepts.
     pub owned: u32,
-    /// Number of slices that have moved on and may have connections left here.
+    /// Number of slices that have been handed over but may still have connections on this host.
     pub moving: u32,
-    /// Number of slices that are changing hands here.
+    /// Number of slices currently being handed over to or from this host.
     pub unsettled: u32,
-    /// Whether an operator has taken the service from this host.
+    /// Whether an operator has drained the service on this host.
     pub drained: bool,
-    /// Whether the service is healthy on this host; true without a check.
+    /// Whether the service is healthy on this host. Always true if it has no health check.
     pub healthy: bool,
-    /// Last error of the health check, if the service is unhealthy.
+    /// Most recent health check error, if the service is unhealthy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
-    /// Time for which a flapping service still counts as unhealthy, in seconds.
+    /// Remaining hold-down time of a flapping service, in seconds. Until then it is treated as unhealthy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held_out_s: Option<u64>,
-    /// In director mode, the engine that forwards, and its method.
+    /// In director mode, the forwarding engine and method.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub forwarded_by: Option<String>,
     /// In director mode, the real servers as this host sees them.
     pub backends: Vec<Backend>,
-    /// Living hosts whose part is missing in `cluster` of these servers.
+    /// Live hosts whose counts are missing from the `cluster` totals of these servers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub uncounted: Vec<String>,
-    /// Differences from the definition caused by commands, one sentence for each real server.
+    /// Runtime changes that override the configuration, described in one sentence per real server.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deviations: Vec<String>,
-    /// Destination of new clients while too few real servers are healthy; none while enough are.
+    /// Where new clients are sent while too few real servers are healthy, or `None` if enough are healthy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_resort: Option<String>,
-    /// In director mode, traffic to and from the real servers, removed ones included.
+    /// In director mode, the traffic to and from the real servers, including removed ones.
     #[serde(skip_serializing_if = "Traffic::is_nothing")]
     pub traffic: Traffic,
-    /// The same traffic per second, of late.
+    /// Recent per-second rates of that traffic.
     #[serde(skip_serializing_if = "Traffic::is_nothing")]
     pub per_second: Traffic,
 }
@@ -328,44 +332,44 @@ pub struct Service {
 pub struct Backend {
     /// IP address, or `local` for the director itself.
     pub address: String,
-    /// Port of the service on that server; none where the service has all ports.
+    /// Service port on the server, or `None` if the service covers all ports.
     pub port: Option<u16>,
-    /// Share of new clients; 0: no new ones, and connections stay.
+    /// Relative share of new clients. At 0, the server gets no new clients but keeps its connections.
     pub weight: u16,
-    /// Whether the server may get clients; true without a check.
+    /// Whether the server may receive clients. Always true if it has no health check.
     pub healthy: bool,
     /// Reason why the server is unhealthy.
     pub why: Option<String>,
-    /// TCP connections through this host; none before the first count.
+    /// Number of TCP connections through this host, or `None` until they have been counted.
     pub connections: Option<u32>,
-    /// Part of its weight that the server asks for, in per cent, where its check has `feedback`.
+    /// Percentage of its weight that the server requests, if its health check uses `feedback`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wants_percent: Option<u8>,
     /// Traffic to and from the server through this host.
     #[serde(default, skip_serializing_if = "Traffic::is_nothing")]
     pub traffic: Traffic,
-    /// The same traffic per second, of late.
+    /// Recent per-second rates of that traffic.
     #[serde(default, skip_serializing_if = "Traffic::is_nothing")]
     pub per_second: Traffic,
-    /// Connections and traffic of the server through all hosts.
+    /// The server's connections and traffic, summed over all hosts.
     #[serde(default)]
     pub cluster: ClusterShare,
 }
 
-/// Connections and traffic of a real server through all hosts of the cluster.
+/// Connections and traffic of a real server, summed over all hosts in the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterShare {
-    /// TCP connections; none before the first count.
+    /// Number of TCP connections, or `None` until they have been counted.
     pub connections: Option<u32>,
     /// Traffic to and from the server.
     #[serde(default, skip_serializing_if = "Traffic::is_nothing")]
     pub traffic: Traffic,
-    /// The same traffic per second, of late.
+    /// Recent per-second rates of that traffic.
     #[serde(default, skip_serializing_if = "Traffic::is_nothing")]
     pub per_second: Traffic,
 }
 
-/// Traffic through a director. A field is none where the engine does not count it, and before the first count.
+/// Traffic through a director. A field is `None` if the engine does not count it or it has not been read yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
     /// Number of new connections.
@@ -375,7 +379,7 @@ pub struct Traffic {
     pub packets_in: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes_in: Option<u64>,
-    /// Packets of answers, where they pass the director.
+    /// Number of reply packets, if replies pass through the director.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub packets_out: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -383,19 +387,20 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Whether no field has a count.
+    /// Returns whether all fields are `None`.
     #[must_use]
     pub fn is_nothing(&self) -> bool {
         *self == Traffic::default()
     }
 
-    /// Sum of both; a count that only one of them has is kept.
+    /// Adds two sets of counters. A counter that is present in only one of them is kept.
     #[must_use]
     pub fn plus(self, other: Traffic) -> Traffic {
         self.zip(other, |a, b| a.into_iter().chain(b).reduce(u64::saturating_add))
     }
 
-    /// Combines each present value with the other's; one that is missing there counts as 0.
+    /// Applies `combine` to each counter present in `self` and its counterpart in `other`. Counters missing from
+    /// `other` are treated as 0.
     pub fn with(self, other: Traffic, combine: impl Fn(u64, u64) -> u64) -> Traffic {
         self.zip(other, |a, b| a.map(|a| combine(a, b.unwrap_or(0))))
     }
@@ -411,17 +416,17 @@ impl Traffic {
     }
 }
 
-/// Command of an operator for a real server.
+/// An operator's request to change a real server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendRequest {
-    /// Name of the service; none: the only one that has real servers.
+    /// Name of the service. `None` selects the only service that has real servers.
     pub service: Option<String>,
     /// Address, address with port, or `local`.
     pub server: String,
     pub command: BackendCommand,
 }
 
-/// Command of an operator for one server.
+/// The change to apply to a real server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum BackendCommand {
@@ -429,19 +434,19 @@ pub enum BackendCommand {
     Drain,
     Add(u16),
     Remove,
-    /// Ends the changes of all servers of a service. The request names none.
+    /// Undoes the runtime changes to all servers of a service. The request does not name a server.
     Reset,
 }
 
-/// Puts a number of slices into words.
+/// Formats a slice count, such as "3 slices".
 pub fn slices(count: u32) -> String {
     crate::util::names::counted(count, "slice")
 }
 
-/// Command as the control socket receives it.
+/// An operator command, as received on the control socket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandRequest {
-    /// Host that is to carry out the command; none: this one.
+    /// Host that should execute the command, or `None` for the local host.
     pub host: Option<String>,
     #[serde(rename = "order")]
     pub command: AdminCommand,
@@ -453,35 +458,35 @@ pub struct Done {
     pub said: String,
 }
 
-/// `onemac owner --json`.
+/// Output of `onemac owner --json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
     pub client: IpAddr,
     pub service: String,
     pub slice: u32,
-    /// Host that owns the slice; none if no host is eligible.
+    /// Host that owns the slice, or `None` if no host is eligible.
     pub owner: Option<String>,
-    /// Host that reports the slice as accepted now; left out where no agent was asked.
+    /// Host that currently reports accepting the slice. Omitted if no agent was queried.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claimed_by: Option<String>,
-    /// Hosts that serve nothing of the service, and the reasons.
+    /// Hosts that are not serving the service, with the reasons.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub not_serving: BTreeMap<String, String>,
 }
 
-/// `onemac slices --json`: the slices of each service, in order.
+/// Output of `onemac slices --json`: the slices of each service, in order.
 pub type Slices = BTreeMap<String, Vec<Slice>>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slice {
     pub slice: u32,
-    /// Host that owns the slice by this host's view.
+    /// Host that owns the slice according to the local view.
     pub owner: Option<String>,
-    /// Hosts that report the slice as accepted; one, or none while it moves.
+    /// Hosts that report accepting the slice. There is normally one, and none during a handover.
     pub claimed_by: Vec<String>,
 }
 
-/// Status of two hosts that share a service, for tests.
+/// Returns a test status in which two hosts share one service.
 #[cfg(test)]
 pub fn example() -> Status {
     let host = |name: &str| {
@@ -505,7 +510,7 @@ pub fn example() -> Status {
 mod tests {
     use serde_json::{Value, json};
 
-    /// Whether a value has all keys of another, with values of the same types. Null matches any.
+    /// Returns whether `found` has all the keys of `wanted`, with values of the same types. Null matches any value.
     fn has(found: &Value, wanted: &Value) -> bool {
         match (found, wanted) {
             (_, Value::Null) => true,
@@ -524,9 +529,9 @@ mod tests {
         assert!(super::version_text().ends_with("(protocol 7)"));
     }
 
-    /// Other people's programs read these keys: some may be added, none renamed or left out.
+    /// Third-party tools read these keys. New keys may be added, but none may be renamed or removed.
     #[test]
-    fn the_status_has_the_keys_of_the_contract() {
+    fn status_json_keeps_documented_keys() {
         let host = json!({
             "name": "", "state": "", "alive": true, "weight": 0, "heard_ms": null, "slices": {}, "blind": false,
             "services": { "dns": { "eligible": true, "healthy": true, "why": null } },

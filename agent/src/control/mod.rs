@@ -1,6 +1,7 @@
-//! The control socket, by which an operator talks to the agent: HTTP with JSON on a Unix socket in the run directory.
+//! The control socket, which operators use to talk to the agent. It serves JSON over HTTP on a Unix socket in the run
+//! directory.
 //!
-//! `curl --unix-socket /run/onemac/control.sock http://localhost/status` works as well as `onemac status`.
+//! `curl --unix-socket /run/onemac/control.sock http://localhost/status` is an alternative to `onemac status`.
 
 pub mod client;
 pub mod messages;
@@ -8,14 +9,14 @@ pub mod server;
 
 use std::path::{Path, PathBuf};
 
-/// Header with the time at which the sender of a command stops waiting for the answer: nanoseconds on the protocol's clock, which
-/// all programs of a machine share.
+/// Header that carries the deadline after which the client stops waiting for a response to its command. The value is in
+/// nanoseconds on the protocol clock, which is shared by all processes on a machine.
 const GIVES_UP: &str = "onemac-gives-up";
 
-/// Default directory of an agent's run-time files.
+/// Default directory for the agent's runtime files.
 pub const DEFAULT_RUN_DIR: &str = "/run/onemac";
 
-/// Path of the control socket in a run directory.
+/// Returns the path of the control socket in a run directory.
 pub fn socket_path(run_dir: &Path) -> PathBuf {
     run_dir.join("control.sock")
 }

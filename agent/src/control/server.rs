@@ -1,4 +1,4 @@
-//! The server of the control socket. It passes questions to the loop, which answers them.
+//! Server for the control socket. It forwards requests to the event loop, which handles them.
 
 use std::fs;
 use std::net::IpAddr;
@@ -24,35 +24,35 @@ use crate::observe::events::Events;
 use crate::util::clock;
 use crate::util::error::{Failure, Result};
 
-/// Request to the loop.
+/// A request to the event loop.
 #[derive(Debug)]
 pub enum Question {
     Status(oneshot::Sender<Status>),
     Slices(oneshot::Sender<Slices>),
-    /// Which host owns this client? The error goes to the asker: there is no such service.
+    /// Looks up the host that owns a client. The client receives an error if the service does not exist.
     Owner(IpAddr, Option<u16>, Option<String>, oneshot::Sender<std::result::Result<Owner, String>>),
     Command(CommandRequest, Answer),
-    /// Change a real server, on every host.
+    /// Changes a real server on every host.
     Backend(BackendRequest, Answer),
-    /// Read the definition again; one by which no host would serve only if that is meant.
+    /// Reloads the configuration. The flag forces the reload even if no host would be serving afterwards.
     Reload(bool, Answer),
-    /// Restart the program in the same incarnation.
+    /// Restarts the agent process, keeping the same incarnation.
     Restart(Answer),
 }
 
-/// Channel by which the outcome of a command returns to the operator.
+/// Channel that returns the result of a command to the operator.
 pub type Answer = oneshot::Sender<Result<String>>;
 
-/// Time after which a client that waits for the next event gets an answer in any case. Clients give up after five seconds.
+/// Maximum time that a long poll for events is held open. Clients time out after five seconds.
 const WAIT: Duration = Duration::from_secs(2);
 
-/// Interval of checks whether the socket still exists.
+/// Interval at which to check that the socket file still exists.
 const LOOK: Duration = Duration::from_secs(2);
 
-/// Creates the socket, which only its owner may use.
+/// Creates the socket, accessible only to its owner.
 fn bind(path: &Path) -> Result<UnixListener> {
     let cannot = |e: std::io::Error| failed!("cannot open the control socket {}: {e}", path.display());
-    // This process holds the host's lock, so the agent that left a socket here is dead.
+    // This process holds the host lock, so any existing socket is a stale one from a previous agent.
     match fs::remove_file(path) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(cannot(e)),
         _ => {}
@@ -62,10 +62,11 @@ fn bind(path: &Path) -> Result<UnixListener> {
     Ok(listener)
 }
 
-/// Opens the control socket and serves it from then on. A removed socket is created again, with its directory if need be.
+/// Opens the control socket and serves it in the background. If the socket is deleted, it is recreated, along with its
+/// directory if necessary.
 pub fn open(path: &Path, events: Events) -> Result<mpsc::Receiver<Question>> {
     let mut listener = bind(path)?;
-    // Few ask at once: one operator and some tools; further questions wait.
+    // A small queue is enough for one operator and a few tools. Additional requests wait.
     let (questions, inbox) = mpsc::channel(16);
     let reload =
         |meant| post(move |State(to): Loop| command(to, move |answer| Question::Reload(meant, answer)));
@@ -130,10 +131,10 @@ async fn owner(State(to): Loop, Query(query): Query<OwnerQuery>) -> Response {
 
 #[derive(Deserialize)]
 struct EventsQuery {
-    /// Return only events with a greater number than this.
+    /// Return only events with an ID greater than this.
     #[serde(default)]
     after: u64,
-    /// If there are none, wait for one.
+    /// Wait for an event if there are none yet.
     #[serde(default)]
     wait: bool,
 }
@@ -146,8 +147,8 @@ async fn list_events(events: Events, Query(query): Query<EventsQuery>) -> Respon
     Json(events.after(after)).into_response()
 }
 
-/// Refuses commands whose sender has stopped waiting: this agent stood still, and the sender may have done something else
-/// instead.
+/// Rejects commands whose client has already timed out. This happens after the agent has stalled, and the client may
+/// have taken other action in the meantime.
 async fn refuse_late(request: Request, next: Next) -> Response {
     let gives_up = request.headers().get(GIVES_UP).and_then(|at| at.to_str().ok()?.parse().ok().map(Time));
     if gives_up.is_some_and(|at| clock::now() >= at) {
@@ -170,7 +171,7 @@ async fn ask<T: Serialize>(to: Queue, question: fn(oneshot::Sender<T>) -> Questi
     put(to, question).await.map_or_else(|_| ending(), |answer| Json(answer).into_response())
 }
 
-/// Passes a question to the loop, and waits for its answer.
+/// Sends a request to the event loop and waits for the reply.
 async fn put<T>(to: Queue, question: impl FnOnce(oneshot::Sender<T>) -> Question) -> Result<T> {
     let (answer, waiting) = oneshot::channel();
     let _ = to.send(question(answer)).await;

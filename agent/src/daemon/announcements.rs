@@ -1,5 +1,6 @@
-//! Announces to routers and clients on the wire where the shared addresses are. They may remember the machine that had them
-//! before, and a router asks again only after minutes or hours.
+//! Sends gratuitous ARP and unsolicited neighbour advertisements for the VIPs. Routers and clients on the segment may
+//! have cached the MAC address of the machine that previously held them, and a router can take minutes or hours to
+//! refresh its cache.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,12 +9,12 @@ use onemac_core::time::Time;
 
 use crate::kernel::Kernel;
 
-/// Number of announcements, and pause between them. One may be lost, and a Linux host takes no second change within a second
-/// (`locktime` in arp(7)).
+/// Number of announcements and the interval between them. An announcement can be lost, and Linux ignores a second
+/// change within one second (`locktime` in arp(7)).
 const TIMES: u8 = 3;
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Announcements that are still due.
+/// Schedule of the remaining announcements.
 #[derive(Default)]
 pub struct Announcements {
     serves: bool,
@@ -22,7 +23,8 @@ pub struct Announcements {
 }
 
 impl Announcements {
-    /// Announces the addresses when this host begins to serve. All hosts announce the same, so several may do it. Never waits.
+    /// Announces the VIPs when this host starts serving. All hosts send identical announcements, so it is safe for
+    /// several to do so. Never blocks.
     pub fn turn(&mut self, now: Time, serves: bool, kernel: &Arc<Kernel>) {
         if serves && !self.serves {
             (self.left, self.due) = (TIMES, now);

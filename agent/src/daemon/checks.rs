@@ -1,4 +1,4 @@
-//! The thread that runs the health checks of this host's services, at ordinary priority.
+//! Manages the thread that runs this host's service health checks at normal priority.
 
 use std::path::Path;
 
@@ -11,12 +11,12 @@ use crate::util::clock;
 use crate::util::error::{Failure, Result};
 use crate::util::random;
 
-/// The thread and its results; none until the first definition with a check.
+/// The health check thread and its result channel, or `None` until a configuration defines a check.
 #[derive(Default)]
 pub struct Checks(Option<(Runner, Receiver<Outcome>)>);
 
 impl Checks {
-    /// Starts the checks of the definition's services.
+    /// Starts or updates the health checks to match the configured services.
     pub fn follow(&mut self, Context { definition, file, .. }: &Context) -> Result<()> {
         let base = file.parent().unwrap_or(Path::new("."));
         let services = definition.services.iter().filter(|service| is_about_host(service));
@@ -32,13 +32,13 @@ impl Checks {
         Ok(())
     }
 
-    /// Waits for the next result; for ever without checks.
+    /// Waits for the next result. Never completes if there are no checks.
     pub async fn outcome(&mut self) -> Result<Outcome> {
         let Some((_, outcomes)) = &mut self.0 else { return std::future::pending().await };
         outcomes.recv().await.ok_or_else(|| Failure::failed("the health check thread exited unexpectedly"))
     }
 
-    /// Returns the number of results lost because the agent was busy.
+    /// Returns the number of results that were dropped because the agent was busy.
     pub fn lost(&self) -> u64 {
         self.0.as_ref().map_or(0, |(runner, _)| runner.lost())
     }

@@ -1,4 +1,4 @@
-//! Lists of connections as messages, for the lists that the core keeps ([`onemac_core::connection_lists`]).
+//! Converts the connection lists kept by the core ([`onemac_core::connection_lists`]) to and from peer messages.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,13 +15,14 @@ use super::context::Context;
 use crate::gossip::peer_message::{ConnectionList, PeerMessage};
 use crate::util::error::Result;
 
-/// Limit of clients in one message, at most 20 bytes each, unless a single slice has more: small enough for a few fragments.
+/// Maximum number of clients per message, unless a single slice has more. At up to 20 bytes per client, a message needs
+/// only a few IP fragments.
 const CLIENTS: usize = 500;
-/// Limit of a slice's clients, above which they do not fit into a datagram: such a slice is not listed, and its new owner does
-/// not answer connections that it does not know.
+/// Maximum number of clients in one slice that fit in a datagram. A slice with more is not listed, and its new owner
+/// does not respond to unknown connections.
 const CLIENTS_MAX: usize = 3000;
 
-/// This host's connections, and the lists of other hosts' ones.
+/// This host's connections, and the connection lists received from other hosts.
 pub struct Connections {
     pub scanner: ConntrackScanner,
     /// Lists of clients with their TCP ports.
@@ -37,8 +38,8 @@ impl Connections {
         self.scanner.start(context, node.definition(), self.lists.wanted());
     }
 
-    /// Answers all requests from a scan, if it has the clients by the services of the definition in force. Returns the scan, and the
-    /// messages with their receivers.
+    /// Responds to all pending requests from a scan, provided that its clients were grouped by the services of the
+    /// active configuration. Returns the scan and the messages to send, with their recipients.
     pub fn scanned(
         &mut self,
         node: &Node,
@@ -53,14 +54,15 @@ impl Connections {
                     );
                 }
             }
-            // The request came while that scan was under way.
+            // The request arrived while this scan was already running.
             None if self.lists.wanted() => self.scanner.hurry(),
             _ => {}
         }
         (scan, answers)
     }
 
-    /// Reads another host's list of connections. Returns an input for the core if the list is useful and was kept.
+    /// Processes a connection list from another host. Returns an input for the core if the list was useful and has been
+    /// stored.
     pub fn listed(
         &mut self,
         context: &Context,
@@ -96,7 +98,7 @@ fn by_slice(listing: ConnectionList, slice_of: impl Fn(&str, IpAddr, u16) -> u32
     List { round, service, slices, connections }
 }
 
-/// Returns the messages that answer a request for `slices`; `clients` are all connections that live here.
+/// Builds the replies to a request for `slices`. `clients` holds all connections on this host.
 fn messages(round: Stamp, slices: &Claims, clients: &Clients) -> Vec<PeerMessage> {
     let mut messages = Vec::new();
     for (service, slices) in slices {
@@ -140,7 +142,7 @@ mod tests {
         (u128::from(address) >> 64) as u32
     }
 
-    /// Returns the answer of a host to a request for `slices`, with the given numbers of connections for each slice in `of`.
+    /// Returns a host's replies to a request for `slices`. `of` gives the number of connections in each slice.
     fn said(slices: &[u32], of: &[(u32, u32)]) -> Vec<PeerMessage> {
         let asked = [("dns".into(), slices.iter().copied().collect())].into();
         let list = |&(slice, many)| (("dns".into(), slice), (0..many).map(|n| client(slice, n)).collect());
@@ -148,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_arrives_in_messages_that_fit() {
+    fn splits_list_into_datagram_sized_messages() {
         let messages = said(&[1, 2, 3, 4, 5], &[(1, 3), (2, 499), (3, 0), (4, 2999), (9, 5)]);
         assert_eq!(messages.len(), 4);
         let (mut listed, mut slices) = (BTreeMap::new(), SliceSet::new());
@@ -168,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slice_with_too_many_connections_is_not_listed() {
+    fn omits_slice_with_too_many_connections() {
         assert_eq!(said(&[1], &[(1, 3001)]), []);
     }
 }

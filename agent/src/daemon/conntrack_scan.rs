@@ -1,4 +1,5 @@
-//! Conntrack scans: while slices that have moved on may have connections left, all tracked connections are listed now and then.
+//! Conntrack scans. All tracked connections are listed periodically for as long as handed-over slices may still have
+//! connections on this host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,13 +20,13 @@ use crate::kernel::addresses;
 use crate::util::clock;
 use crate::util::error::Result;
 
-/// Time from a move to the first scan, least time between two scans, and least pause as a multiple of the last scan. A scan costs
-/// as much as a listing of all the host's connections.
+/// Delay between a handover and the first scan, minimum interval between scans, and minimum pause as a multiple of the
+/// last scan's duration. Each scan has to list all of the host's connections.
 const FIRST: Duration = Duration::from_millis(50);
 const NEXT: Duration = Duration::from_secs(1);
 const PAUSE: u32 = 10;
 
-/// Living connections of one slice.
+/// Summary of the live connections in one slice.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Living {
     pub count: u32,
@@ -33,16 +34,17 @@ pub struct Living {
     pub oldest: Option<Duration>,
 }
 
-/// Living connections by service and slice.
+/// Live connections by service and slice.
 type LivingBySlice = BTreeMap<(String, u32), Living>;
 
 /// All clients with their ports, by service and slice, including those with closed connections.
 pub type Clients = BTreeMap<(String, u32), Vec<(IpAddr, u16)>>;
 
-/// Start of a scan and its result; none if it failed. Clients only if they were requested.
+/// Start time of a scan and its result, which is `None` if the scan failed. Clients are included only if they were
+/// requested.
 type Scanned = (Time, Option<(LivingBySlice, Option<(DefinitionId, Clients)>)>);
 
-/// Arguments of a scan.
+/// Parameters of a scan.
 struct Scan {
     definition: Definition,
     seed: u32,
@@ -50,12 +52,12 @@ struct Scan {
     with_clients: bool,
 }
 
-/// Schedule of the scans, and result of the last one.
+/// Schedules conntrack scans and holds the latest result.
 pub struct ConntrackScanner {
     scans: std::sync::mpsc::Sender<Scan>,
     results: mpsc::UnboundedReceiver<Scanned>,
     due: Option<Time>,
-    /// Time before which no scan starts, even if one is urgent.
+    /// Earliest time at which the next scan may start, even if it is urgent.
     rested: Time,
     running: bool,
     pub living: Option<LivingBySlice>,
@@ -75,7 +77,7 @@ impl ConntrackScanner {
         self.due.filter(|_| !self.running)
     }
 
-    /// Schedules a scan if slices may have connections left.
+    /// Schedules a scan if handed-over slices may still have connections.
     pub fn consider(&mut self, node: &Node) {
         if node.moving().values().all(BTreeMap::is_empty) {
             self.due = None;
@@ -85,12 +87,12 @@ impl ConntrackScanner {
         }
     }
 
-    /// Starts the next scan as early as possible, because another host waits for it.
+    /// Brings the next scan forward as far as possible, because another host is waiting for it.
     pub fn hurry(&mut self) {
         self.due = self.due.map(|due| due.min(clock::now()).max(self.rested));
     }
 
-    /// Scans in another thread: listing many connections takes a while.
+    /// Starts a scan on the scanner thread, because listing many connections is slow.
     pub fn start(&mut self, context: &Context, id: DefinitionId, with_clients: bool) {
         self.running = true;
         self.due = None;
@@ -98,15 +100,15 @@ impl ConntrackScanner {
         let _ = self.scans.send(Scan { definition, seed, id, with_clients });
     }
 
-    /// Waits for the next result, and returns it for the core.
+    /// Waits for the next scan result and converts it for the core.
     pub async fn result(&mut self, node: &Node) -> Option<(ConntrackScan, Option<(DefinitionId, Clients)>)> {
         let Some((at, found)) = self.results.recv().await else {
-            // Without the thread no result can come.
+            // The scanner thread has exited, so no result will ever arrive.
             return std::future::pending().await;
         };
         self.running = false;
         let took = clock::now().since(at);
-        // The scan does not cover slices that have moved since it began.
+        // The scan does not cover slices that were handed over after it started.
         let missed = node.moving().values().flat_map(BTreeMap::values).any(|&since| since >= at);
         let pause = if missed { FIRST } else { NEXT };
         self.rested = clock::now() + took * PAUSE;
@@ -125,8 +127,8 @@ impl ConntrackScanner {
     }
 }
 
-/// Carries out all scans. The socket stays open: when one of netfilter closes, the kernel first ends the rest of earlier
-/// transactions, and meanwhile no program on this machine can begin another one.
+/// Main loop of the scanner thread. The socket is kept open between scans, because closing a netfilter socket makes the
+/// kernel finish cleaning up earlier transactions, which blocks new transactions for every process on the machine.
 fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSender<Scanned>) {
     let mut socket = None;
     while let Ok(Scan { definition, seed, id, with_clients }) = inbox.recv() {
@@ -155,13 +157,14 @@ fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSende
     }
 }
 
-/// Whether a connection comes by the wire, to a shared address or through this host. This host's own, such as health checks, come
-/// from the shared address itself and need no slice. `own` are this host's addresses, where it is a router.
+/// Returns whether a connection comes from the network, either to a VIP or routed through this host. Local connections,
+/// such as health checks, originate from the VIP itself and do not need a slice. `own` holds this host's addresses if
+/// it is a router.
 fn is_from_outside(vips: &[IpAddr], own: &BTreeSet<IpAddr>, (client, to): (IpAddr, IpAddr)) -> bool {
     !vips.contains(&client) && (vips.contains(&to) || !own.contains(&client) && !own.contains(&to))
 }
 
-/// Sums up the living connections by service and slice.
+/// Aggregates the live connections by service and slice.
 fn living(connections: &[Connection], place: impl Fn(&Connection) -> (String, u32)) -> LivingBySlice {
     let mut living = LivingBySlice::new();
     for connection in connections.iter().filter(|c| c.is_live()) {
@@ -188,7 +191,7 @@ fn service_of<'a>(definition: &'a Definition, connection: &Connection) -> &'a st
     setup::service_at(definition, connection.vip, protocol, connection.port)
 }
 
-/// Returns service and slice of a connection.
+/// Returns the service and slice of a connection.
 fn place(definition: &Definition, seed: u32, connection: &Connection) -> (String, u32) {
     let service = service_of(definition, connection);
     let (client, port) = (connection.client, Some(connection.client_port));
@@ -215,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_host_s_own_connections_are_no_clients() {
+    fn ignores_local_connections() {
         let [vip, own, client, server] =
             [[192, 0, 2, 53], [192, 0, 2, 11], [198, 51, 100, 7], [203, 0, 113, 9]].map(IpAddr::from);
         for (from, to, is_client) in [
@@ -229,9 +232,9 @@ mod tests {
         }
     }
 
-    /// A scan that took a second is followed by a pause of ten, even if another one is urgent.
+    /// A scan that took one second is followed by a ten-second pause, even if the next scan is urgent.
     #[tokio::test]
-    async fn a_request_does_not_shorten_the_pause_after_a_long_scan() {
+    async fn urgent_request_respects_pause_after_long_scan() {
         let mut scanner = ConntrackScanner::new().unwrap();
         let began = clock::now() - Duration::from_secs(1);
         scanner.running = true;

@@ -1,4 +1,4 @@
-//! The context of an agent: its definition and its place on the machine.
+//! The agent's context: its configuration and runtime environment.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -11,29 +11,29 @@ use crate::control::messages::{self, Program};
 use crate::observe::log::Log;
 use crate::observe::warnings::Warnings;
 
-/// The definition for which the kernel is set up, this host's entry in it, and the agent's surroundings.
+/// The configuration that the kernel is set up for, this host's entry in it, and the agent's runtime environment.
 pub struct Context {
     pub definition: Definition,
     pub host: Host,
     pub secrets: Secrets,
-    /// Number of this run of the program; grows with every start.
+    /// Run number of this process, which increases on every start.
     pub run: u64,
     pub file: PathBuf,
     pub run_dir: PathBuf,
-    /// File of the program, which an upgrade may have replaced.
+    /// Path of the binary, which an upgrade may have replaced.
     pub program: PathBuf,
     pub warnings: Warnings,
     pub log: Log,
 }
 
 impl Context {
-    /// Returns the slice of a client in a service; `port` is the client's.
+    /// Returns the slice that a client maps to for `service`. `port` is the client's source port.
     pub fn slice_of(&self, service: &str, client: IpAddr, port: Option<u16>) -> u32 {
         let affinity = setup::affinity(&self.definition, service);
         affinity.slice_of(client, port, self.definition.slices, self.secrets.hash_seed())
     }
 
-    /// Describes this agent as a process.
+    /// Returns information about the agent process.
     pub fn as_program(&self) -> Program {
         Program { version: messages::version_text(), pid: std::process::id(), config: self.file.clone() }
     }

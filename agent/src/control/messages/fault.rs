@@ -1,38 +1,38 @@
-//! Warnings in the form that the status has them.
+//! Problems and warnings as they appear in the status.
 
 use serde::{Deserialize, Serialize};
 
 use crate::observe::conditions::{Code, codes};
 
-/// Subject of a fault that many services, hosts or real servers can have at once. Readers tell such faults in one sentence
-/// ([`crate::observe::summary`]).
+/// Subject of a fault that can affect many services, hosts or real servers at once. Clients use it to summarise such
+/// faults in one sentence (see [`crate::observe::summary`]).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct About {
-    /// Service, if the fault is one of a service.
+    /// The affected service, if the fault is specific to one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// Host or real server, if the fault is there alone.
+    /// The affected host or real server, if the fault is specific to one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on: Option<String>,
     /// State of the subject: `ill`, `gone` or `served by no host`.
     pub state: String,
-    /// Reason, as a check gave it.
+    /// Reason reported by the health check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
 }
 
 impl About {
-    /// A service, wherever it is.
+    /// Creates a subject for a service as a whole, on any host.
     pub fn service(name: &str, state: &str) -> Self {
         About { service: Some(name.into()), on: None, state: state.into(), why: None }
     }
 
-    /// A whole host.
+    /// Creates a subject for an entire host.
     pub fn host(name: &str, state: &str) -> Self {
         About { service: None, on: Some(name.into()), state: state.into(), why: None }
     }
 
-    /// The service on this host or real server alone.
+    /// Narrows the subject to one host or real server.
     pub fn on(self, place: &str) -> Self {
         About { on: Some(place.into()), ..self }
     }
@@ -42,26 +42,27 @@ impl About {
     }
 }
 
-/// An entry of `problems` in the status: a condition of the cluster.
+/// An entry of `problems` in the status, describing a cluster-wide condition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// Stable code (see `onemac explain`); empty if the agent is of a release without codes.
+    /// Stable code (see `onemac explain`). Empty if the agent's release predates codes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub code: String,
     pub what: String,
     /// Advice for the operator.
     pub advice: String,
-    /// Older, coarser classification; empty for rare problems.
+    /// Older, coarser classification. Empty for rare problems.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub kind: String,
-    /// Whether clients get no reply, or two, while this lasts.
+    /// Whether clients get no replies or duplicate replies while the problem persists.
     #[serde(default, skip_serializing_if = "is_false")]
     pub urgent: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub about: Option<About>,
 }
 
-/// An entry of `warnings` or `notes` in the status. It has the fields of [`Problem`], but calls the advice `do`.
+/// An entry of `warnings` or `notes` in the status. It has the same fields as [`Problem`], but the advice is serialised
+/// as `do`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Warning {
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -75,7 +76,7 @@ pub struct Warning {
     pub urgent: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub about: Option<About>,
-    /// Services whose clients a firewall on this host drops.
+    /// Services whose traffic is dropped by a firewall on this host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub blocked_services: Vec<String>,
 }
@@ -87,7 +88,7 @@ impl Problem {
         Problem { code, what, advice, kind: String::new(), urgent: false, about: None }
     }
 
-    /// Sets the kind, and the code that belongs to it unless a code has been set.
+    /// Sets the kind and, unless a code has already been set, the corresponding code.
     pub fn kind(self, kind: &str) -> Self {
         let classified =
             if self.code == codes::host::OTHER.id { self.code(Code::of_kind(kind)) } else { self };
