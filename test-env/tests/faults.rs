@@ -1,11 +1,11 @@
-//! Real faults of real hosts, with 500 clients that send a number every 20 ms: no number ever gets two answers, and in the end
-//! every client is served.
+//! Injects faults into real hosts while 500 clients each send a numbered request every 20 ms. No request may ever get
+//! two replies, and every client must eventually be served.
 
 use anyhow::{Context, Result};
 use onemac_test_env::faults::FAULTS;
 use parking_lot::Mutex;
 
-/// One cluster at a time: the clients' rate uses all that two processors have left.
+/// Ensures that only one cluster runs at a time, because the client load uses all spare capacity of two CPUs.
 static ALONE: Mutex<()> = Mutex::new(());
 
 fn survive(name: &str) -> Result<()> {

@@ -1,4 +1,5 @@
-//! Ordinary administration, with its slips: whatever an operator does to files, agents and machines, clients are served.
+//! Routine administration, including operator mistakes. Clients must be served whatever an operator does to config
+//! files, agents and machines.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::thread;
@@ -12,9 +13,10 @@ use onemac_test_env::{Definition, Host, Lab, Plan, Surroundings, owned_slices, r
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Longest unplanned gap: detection, and a host that begins anew.
+/// Longest acceptable unplanned outage, which covers failure detection and a host rejoining.
 const GAP: Duration = Duration::from_secs(5);
-/// Lease for tests of a restart, which must end within it: on a busy machine an unoptimised agent starts in a second.
+/// Lease for tests in which a restart must complete before the lease expires. On a busy machine, a debug build of the
+/// agent takes a second to start.
 const OUTLASTS_A_START: &str = "3s";
 
 fn ask(lab: &Lab) -> Result<Watch> {
@@ -62,14 +64,14 @@ fn wait_for(lab: &Lab, what: &str, mut condition: impl FnMut() -> Result<bool>) 
     lab.wait_until(what, PATIENCE, &mut condition).map(drop)
 }
 
-/// Returns the definition with these hosts alone.
+/// Returns the configuration with only the named hosts.
 fn only(lab: &Lab, names: &[&str]) -> Definition {
     let mut definition = lab.definition().clone();
     definition.hosts.retain(|host| names.contains(&host.name.as_str()));
     definition
 }
 
-/// Fails if a client got two answers, or waited for longer than `gap`.
+/// Fails if a client got duplicate replies or waited longer than `gap`.
 fn ensure_served(watch: Watch, what: &str, gap: Duration) -> Result<()> {
     let from = watch.started();
     let log = watch.stop()?;
@@ -86,7 +88,7 @@ fn ensure_served(watch: Watch, what: &str, gap: Duration) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn an_old_file_comes_back_on_one_host() -> Result<()> {
+fn host_with_stale_config_waits() -> Result<()> {
     let lab = serving(3)?;
     let third = lab.host(3);
     ensure!(third.stop_agent()?.success());
@@ -113,10 +115,10 @@ fn an_old_file_comes_back_on_one_host() -> Result<()> {
     lab.wait_settled().map(drop)
 }
 
-/// The cluster was moved to other machines; an old one is switched on.
+/// The cluster has been migrated to new machines, and one of the old machines is powered on again.
 #[test]
 #[ignore = "needs root"]
-fn an_old_machine_is_switched_on() -> Result<()> {
+fn retired_machine_does_not_disrupt_cluster() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(4))?;
     lab.start_nameservers()?;
     for (host, names) in [(1, ["h1", "h2"]), (2, ["h1", "h2"]), (3, ["h3", "h4"]), (4, ["h3", "h4"])] {
@@ -133,10 +135,11 @@ fn an_old_machine_is_switched_on() -> Result<()> {
     ensure_served(watch, "an old machine", GAP)
 }
 
-/// The new file has changes that a running cluster cannot make, so the agents are restarted one after the other.
+/// The new config file has changes that cannot be applied to a running cluster, so the agents are restarted one at a
+/// time.
 #[test]
 #[ignore = "needs root"]
-fn all_agents_are_started_anew_one_by_one_with_another_file() -> Result<()> {
+fn rolling_restart_with_incompatible_config() -> Result<()> {
     let lab = serving(3)?;
     let watch = ask(&lab)?;
     let mut other = lab.definition().clone();
@@ -153,7 +156,7 @@ fn all_agents_are_started_anew_one_by_one_with_another_file() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn after_a_power_cut_the_host_with_the_old_file_boots_first() -> Result<()> {
+fn cluster_recovers_when_stale_host_boots_first() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3))?;
     lab.start_nameservers()?;
     let mut old = lab.definition().clone();
@@ -171,7 +174,7 @@ fn after_a_power_cut_the_host_with_the_old_file_boots_first() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn all_agents_are_started_anew_at_once() -> Result<()> {
+fn simultaneous_restart_keeps_connections() -> Result<()> {
     let lab = serving_by(&Plan::hosts(3).lease(OUTLASTS_A_START))?;
     let (crowd, watch) = (crowd(&lab)?, ask(&lab)?);
     lab.hosts().iter().try_for_each(|host| host.signal_agent(Signal::SIGTERM))?;
@@ -186,7 +189,7 @@ fn all_agents_are_started_anew_at_once() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn the_last_host_that_lives_is_started_anew() -> Result<()> {
+fn restart_of_last_live_host_keeps_connections() -> Result<()> {
     let lab = serving(2)?;
     lab.host(2).kill_agent();
     wait_for(&lab, "h1 to serve all", || Ok(owns(lab.host(1)) == 1024))?;
@@ -201,7 +204,7 @@ fn the_last_host_that_lives_is_started_anew() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_definition_by_which_nobody_would_serve_is_refused_and_taken_back() -> Result<()> {
+fn rejects_reload_that_would_cause_an_outage() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(4))?;
     lab.start_nameservers()?;
     let (old, new) = (only(&lab, &["h1", "h2"]), only(&lab, &["h3", "h4"]));
@@ -224,7 +227,7 @@ fn a_definition_by_which_nobody_would_serve_is_refused_and_taken_back() -> Resul
     }
     thread::sleep(Duration::from_secs(2));
     ensure!(all(1, 2), "half a refusal");
-    // The new machines start, and wait for the old ones until these have the file.
+    // The new machines start, and wait until the old ones have loaded the new config file.
     lab.host(3).start_agent()?;
     lab.host(4).start_agent()?;
     wait_for(&lab, "the new ones to wait", || Ok(problems(lab.host(3))?.contains("config-mismatch")))?;
@@ -238,10 +241,10 @@ fn a_definition_by_which_nobody_would_serve_is_refused_and_taken_back() -> Resul
     ensure_served(watch, "a move to new machines", GAP)
 }
 
-/// The machine gets the name of another host of the definition, by a slip.
+/// The machine is accidentally given the hostname of another configured host.
 #[test]
 #[ignore = "needs root"]
-fn a_renamed_machine_goes_on_as_the_host_that_it_was() -> Result<()> {
+fn hostname_change_keeps_host_identity() -> Result<()> {
     let lab = serving_by(&Plan::hosts(2).lease(OUTLASTS_A_START))?;
     let host = lab.host(2);
     ensure!(host.stop_agent()?.success());
@@ -257,15 +260,15 @@ fn a_renamed_machine_goes_on_as_the_host_that_it_was() -> Result<()> {
     connections.wait_unbroken("through the restart", PATIENCE)
 }
 
-/// h3 waits for its connections, so it still runs when the next definition has it again.
+/// h3 is still waiting for its connections to close when the next configuration adds it back.
 #[test]
 #[ignore = "needs root"]
-fn a_host_that_was_taken_out_by_a_slip_stays_by_the_next_apply() -> Result<()> {
+fn apply_restores_accidentally_removed_host() -> Result<()> {
     let lab = serving(3)?;
     let (connections, file) = (crowd(&lab)?, lab.host(1).definition_path().display().to_string());
     lab.host(1).write_definition(&only(&lab, &["h1", "h2"]))?;
     says(lab.host(1), 0, &["apply", &file], &["removed hosts: h3", "is active"])?;
-    // Somebody has begun to edit the file of h2.
+    // Simulate an unfinished local edit of h2's config file.
     lab.host(2).write_definition(&only(&lab, &["h2"]))?;
     lab.host(1).write_definition(lab.definition())?;
     says(lab.host(1), 0, &["apply", &file], &["h3: ", "h2: the config file had local edits", "is active"])?;
@@ -276,7 +279,7 @@ fn a_host_that_was_taken_out_by_a_slip_stays_by_the_next_apply() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_drained_host_serves_when_the_others_die() -> Result<()> {
+fn drained_host_serves_as_last_resort() -> Result<()> {
     let lab = serving(2)?;
     let (one, two) = (lab.host(1), lab.host(2));
     says(one, 0, &["drain"], &["h1"])?;
@@ -292,7 +295,7 @@ fn a_drained_host_serves_when_the_others_die() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn two_operators_drain_both_hosts_at_once_and_a_reload_leaves_a_drained_one() -> Result<()> {
+fn concurrent_drains_and_reload_cause_no_outage() -> Result<()> {
     let lab = serving(2)?;
     let watch = ask(&lab)?;
     let both = || owns(lab.host(1)) + owns(lab.host(2)) == 1024;
@@ -303,7 +306,7 @@ fn two_operators_drain_both_hosts_at_once_and_a_reload_leaves_a_drained_one() ->
     thread::sleep(Duration::from_secs(2));
     ensure!(both(), "{}\n{}", lab.host(1).status()?, lab.host(2).status()?);
     lab.hosts().iter().try_for_each(|host| says(host, 0, &["resume"], &[]))?;
-    // h2 refuses until it has heard that h1 serves again.
+    // h2 refuses to drain until it learns that h1 is serving again.
     wait_for(&lab, "h2 to be drained", || Ok(lab.host(2).onemac(&["drain"])?.code == 0))?;
     let mut idle = lab.definition().clone();
     idle.hosts[0].weight = 0;
@@ -318,10 +321,11 @@ fn two_operators_drain_both_hosts_at_once_and_a_reload_leaves_a_drained_one() ->
     ensure_served(watch, "drains that cross", GAP)
 }
 
-/// `metrics` and `on_event` concern one host alone: hosts that differ in them serve together, and take what concerns all.
+/// `metrics` and `on_event` are host-local settings. Hosts that differ in them still form one cluster and still accept
+/// cluster-wide changes.
 #[test]
 #[ignore = "needs root"]
-fn hosts_differ_in_their_own_keys() -> Result<()> {
+fn host_local_settings_may_differ() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease(OUTLASTS_A_START))?;
     lab.start_nameservers()?;
     let own = "metrics: { listen: \"127.0.0.1:9946\" }\n";
@@ -335,7 +339,7 @@ fn hosts_differ_in_their_own_keys() -> Result<()> {
     lab.start_agents()?;
     lab.wait_settled()?;
 
-    // A change of keys that concern one host alone is in force at once.
+    // A change to host-local settings takes effect immediately.
     let watch = ask(&lab)?;
     write(lab.host(1), own, 1)?;
     says(lab.host(1), 0, &["reload"], &["is active", "only metrics has changed"])?;
@@ -348,7 +352,7 @@ fn hosts_differ_in_their_own_keys() -> Result<()> {
     }
     wait_for(&lab, "the new weight", heavier)?;
 
-    // A host that starts anew comes back to the others.
+    // A restarted host rejoins the cluster.
     ensure!(lab.host(3).stop_agent()?.success());
     lab.host(3).start_agent()?;
     wait_for(&lab, "h3 to be back", heavier)?;

@@ -1,5 +1,5 @@
-//! Clients' answers beside other machines on the wire: no machine outside the cluster can stop it, and every host names the one
-//! that keeps clients from their answers.
+//! Tests with other machines on the same segment. No machine outside the cluster can stop it from serving, and every
+//! host identifies the machine that prevents clients from getting replies.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -22,7 +22,8 @@ struct Beside {
 }
 
 impl Beside {
-    /// Starts the first cluster, and prepares the other with these addresses, and with this secret or the first one's.
+    /// Starts the first cluster and configures the second with the given VIPs. The second uses `secret` if given, and
+    /// otherwise the first cluster's secret.
     fn start(vips: Vec<IpAddr>, secret: Option<&str>) -> Result<Self> {
         let lab = Lab::build(&Plan::hosts(4))?;
         let mut first = lab.definition().clone();
@@ -73,11 +74,11 @@ fn incarnations(hosts: &[Host]) -> Result<Vec<u64>> {
     hosts.iter().map(Host::incarnation).collect()
 }
 
-/// `/etc/onemac` was copied for a test cluster: another name and other addresses, the same secret and host names. The second
-/// round has a secret of its own.
+/// `/etc/onemac` was copied to set up a test cluster, which has a different name and addresses but the same secret and
+/// host names. The second iteration uses a separate secret.
 #[test]
 #[ignore = "needs root"]
-fn a_cluster_with_the_same_host_names_beside_ours_disturbs_nobody() -> Result<()> {
+fn foreign_cluster_with_same_host_names_is_harmless() -> Result<()> {
     for secret in [None, Some(OTHER_SECRET)] {
         let beside = Beside::start(vec![OTHER_VIP.into()], secret)?;
         let lab = &beside.lab;
@@ -92,7 +93,7 @@ fn a_cluster_with_the_same_host_names_beside_ours_disturbs_nobody() -> Result<()
         ensure!(log.lost() * 100 <= log.queries(), "{} of {} queries were lost", log.lost(), log.queries());
         ensure!(incarnations(ours)? == before, "a host has begun anew");
 
-        // A host dies, and the other one's agent is restarted: it does not wait for the other cluster.
+        // One host fails and the other one's agent is restarted. It must not wait for the foreign cluster.
         ours[1].kill_agent();
         ensure!(ours[0].stop_agent()?.success());
         ours[0].start_agent()?;
@@ -102,10 +103,10 @@ fn a_cluster_with_the_same_host_names_beside_ours_disturbs_nobody() -> Result<()
     Ok(())
 }
 
-/// New machines are to take over from old ones, with the same shared address and a secret of their own.
+/// New machines are replacing old ones. They have the same VIP but a different secret.
 #[test]
 #[ignore = "needs root"]
-fn a_cluster_that_starts_waits_for_the_one_that_has_its_address() -> Result<()> {
+fn new_cluster_waits_while_vip_is_in_use() -> Result<()> {
     let beside = Beside::start(vec![addr::VIP4.into(), addr::VIP6.into()], Some(OTHER_SECRET))?;
     let lab = &beside.lab;
     let (old, new) = lab.hosts().split_at(2);
@@ -132,10 +133,10 @@ fn a_cluster_that_starts_waits_for_the_one_that_has_its_address() -> Result<()> 
     beside.wait_served("the new cluster, once the old one has gone", new)
 }
 
-/// A host that serves alone sends no answers unasked, so none wait in the socket of the agent that stood still.
+/// A host that serves alone sends no unsolicited replies, so none are queued in the stalled agent's socket.
 #[test]
 #[ignore = "needs root"]
-fn an_agent_that_stood_still_goes_on_waiting_for_the_one_that_has_its_address() -> Result<()> {
+fn stalled_agent_keeps_waiting_while_vip_is_in_use() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2).lease("3s"))?;
     let (old, new) = (lab.host(1), lab.host(2));
     for (host, cluster) in [(old, "cluster: old"), (new, "cluster: new")] {
@@ -181,7 +182,7 @@ fn wait_no_warning(lab: &Lab, word: &str) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn every_host_names_the_machine_that_takes_the_address() -> Result<()> {
+fn all_hosts_report_vip_conflict() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     for vip in [format!("{}/32", addr::VIP4), format!("{}/128", addr::VIP6)] {
         lab.neighbour().ip(&format!("addr add {vip} dev eth0"))?;
@@ -192,10 +193,10 @@ fn every_host_names_the_machine_that_takes_the_address() -> Result<()> {
     Ok(())
 }
 
-/// As at a switch port with dynamic ARP inspection, or behind a hypervisor's filter.
+/// Simulates a switch port with dynamic ARP inspection, or a hypervisor's packet filter.
 #[test]
 #[ignore = "needs root"]
-fn another_host_answers_where_answers_to_arp_are_dropped() -> Result<()> {
+fn peer_takes_over_when_arp_replies_are_dropped() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     let owner = lab.host(1).onemac(&["owner", &addr::ROUTER4.to_string()])?.stdout;
     let owner = lab.hosts().iter().find(|host| owner.contains(&host.name())).map_or("h1".into(), Host::name);
@@ -212,10 +213,11 @@ fn another_host_answers_where_answers_to_arp_are_dropped() -> Result<()> {
     wait_no_warning(&lab, "do not reach")
 }
 
-/// The router has a static entry, or has learned the address from data: only one host gets the packets.
+/// The router has a static entry or has learned the MAC address from data traffic, so only one host receives the
+/// packets.
 #[test]
 #[ignore = "needs root"]
-fn every_host_names_the_router_that_sends_to_one_host_alone() -> Result<()> {
+fn all_hosts_report_router_bypassing_cluster_mac() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     for vip in [IpAddr::from(addr::VIP4), addr::VIP6.into()] {
         let entry = format!("{vip} lladdr {} dev eth0", lab.host(1).mac());
@@ -227,7 +229,7 @@ fn every_host_names_the_router_that_sends_to_one_host_alone() -> Result<()> {
         lab.router().ip(&format!("neigh del {vip} dev eth0"))?;
         wait_no_warning(&lab, "own MAC address")?;
     }
-    // Hosts relay packets to each other while slices move.
+    // Packets that hosts relay to each other while slices move must not trigger the warning.
     let _watch = Prober::new(lab.clients(), 50, 50).watch(EVERY)?;
     for command in ["drain", "resume"] {
         ensure!(lab.host(1).onemac(&[command])?.code == 0);
@@ -237,25 +239,25 @@ fn every_host_names_the_router_that_sends_to_one_host_alone() -> Result<()> {
     Ok(())
 }
 
-/// Gossip goes on, and so do most of the clients' packets.
+/// Gossip still works, and most client packets still get through.
 #[test]
 #[ignore = "needs root"]
-fn every_host_names_the_one_that_loses_a_part_of_its_frames() -> Result<()> {
+fn all_hosts_report_partial_packet_loss() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     lab.switch().lose(&lab.host(2).port(), Way::From, What::Frames, 30)?;
     wait_all_warn(&lab, &["some packets sent by h2 are being lost"])?;
     lab.switch().lose_nothing()?;
     wait_no_warning(&lab, "are being lost")?;
-    // The switch port has too small an MTU.
+    // Simulate a switch port whose MTU is too small.
     let port = "table bridge port { chain forward { type filter hook forward priority 0; iifname h2 meta length > 1450 drop; }; }";
     lab.switch().netns().run("nft", &[port])?;
     wait_all_warn(&lab, &["some packets sent by h2 are being lost"])
 }
 
-/// An agent on a busy machine sends its probes late. That is no reason to look at a cable.
+/// An agent on a busy machine sends its probes late. This must not be reported as packet loss.
 #[test]
 #[ignore = "needs root"]
-fn nobody_takes_an_agent_that_pauses_for_a_bad_cable() -> Result<()> {
+fn agent_stall_is_not_reported_as_packet_loss() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3).lease("10s"))?;
     for _ in 0..5 {
         lab.host(2).signal_agent(Signal::SIGSTOP)?;
@@ -270,7 +272,7 @@ fn nobody_takes_an_agent_that_pauses_for_a_bad_cable() -> Result<()> {
     Ok(())
 }
 
-/// IPv4 is served as before, also by agents that start so.
+/// IPv4 service is unaffected, even if the agents start with IPv6 already disabled.
 #[test]
 #[ignore = "needs root"]
 fn hosts_without_ipv6_serve_ipv4() -> Result<()> {
@@ -292,10 +294,11 @@ fn hosts_without_ipv6_serve_ipv4() -> Result<()> {
     Ok(())
 }
 
-/// One link of a bundle is dead: the hosts hear each other, and one of them is cut off from the router, in one direction.
+/// One link of a link aggregation group has failed. The hosts can reach each other, but traffic between one host and
+/// the router is lost in one direction.
 #[test]
 #[ignore = "needs root"]
-fn every_host_names_the_one_that_the_router_does_not_answer() -> Result<()> {
+fn all_hosts_report_host_cut_off_from_router() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     let why = format!("router {} is not responding reliably to h2", addr::ROUTER4);
     for (from, to) in [("router", "h2"), ("h2", "router")] {

@@ -1,5 +1,6 @@
-//! Beyond one segment (docs/how-to/nameservers.md): two clusters with a router each announce one address by BGP, with Debian's
-//! bird and the page's own configuration. A client behind a third router is served by the nearer cluster while that serves.
+//! Anycast across segments, as described in docs/how-to/nameservers.md. Two clusters, each with its own router,
+//! announce the same address over BGP, using Debian's bird and the configuration from that page. A client behind a
+//! third router is served by the nearer cluster for as long as it is up.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -11,12 +12,12 @@ use onemac_testkit::command;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const PAGE: &str = include_str!("../../../docs/how-to/nameservers.md");
-/// Address that both clusters serve; on neither segment.
+/// The address that both clusters serve. It is outside both segments' subnets.
 const ANYCAST: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 53);
-/// Client behind the router between the segments.
+/// Address of the client behind the router that connects the segments.
 const CLIENT: &str = "100.64.0.1";
 
-/// Returns the block of the page whose fence names `file`.
+/// Returns the code block in the page that is labelled with `file`.
 fn block(file: &str) -> Result<&'static str> {
     let rest = PAGE.split_once(&format!(" {file}\n")).map(|(_, rest)| rest);
     let block = rest.and_then(|rest| rest.split_once("\n```")).map(|(block, _)| block);
@@ -32,14 +33,14 @@ fn bird(machine: &Netns, dir: &std::path::Path, configuration: &str) -> Result<P
     Process::start(command, "bird", &dir.join("bird.log"), false)
 }
 
-/// One segment: its lab, and the programs that announce it.
+/// One segment, consisting of a lab and the processes that announce its route.
 struct Segment {
     lab: Lab,
     _programs: Vec<Process>,
 }
 
 impl Segment {
-    /// Announces the cluster; `number` is that of its port at the router between the segments.
+    /// Starts announcing the cluster over BGP. `number` is its port on the router that connects the segments.
     fn announced(lab: Lab, name: &str, number: u8, between: &Netns) -> Result<Self> {
         let (router, near, far) = (lab.router(), format!("10.9.{number}.1"), format!("10.9.{number}.2"));
         between.ip(&format!(
@@ -71,7 +72,7 @@ impl Segment {
     }
 }
 
-/// Runs the page's script, for which the page has a unit.
+/// Runs the announcement script from the page, where it is started by a systemd unit.
 fn announce(host: &Host, dir: &std::path::Path) -> Result<Process> {
     let program = format!("'{}' status --run-dir {}", binary()?.display(), host.run_dir().display());
     let birdc = format!("birdc -s {}", dir.join("bird.ctl").display());
@@ -84,7 +85,7 @@ fn announce(host: &Host, dir: &std::path::Path) -> Result<Process> {
 
 #[test]
 #[ignore = "needs root"]
-fn two_clusters_announce_one_address_and_each_withdraws_it_when_nobody_serves_there() -> Result<()> {
+fn anycast_route_is_withdrawn_when_cluster_stops_serving() -> Result<()> {
     let mut plan = Plan::hosts(2);
     plan.definition.vips.push(ANYCAST.into());
     let labs = (Lab::start(&plan)?, Lab::start(&plan)?);
@@ -117,7 +118,7 @@ fn two_clusters_announce_one_address_and_each_withdraws_it_when_nobody_serves_th
         })
     };
     served_by("near", "at first")?;
-    // The other host announces the same next hop: the shared address of that segment.
+    // The remaining host announces the same next hop, which is the segment's VIP.
     near.lab.host(1).stop_agent()?;
     near.lab.wait_settled()?;
     served_by("near", "with one host")?;

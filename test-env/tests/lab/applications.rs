@@ -1,4 +1,4 @@
-//! Debian's servers with their own clients behind three hosts, as `test-env/applications` runs them.
+//! Runs Debian's server packages on three hosts against their usual clients, using `test-env/applications`.
 
 use std::path::Path;
 use std::process::Command;
@@ -6,7 +6,8 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::binary;
 
-/// Runs the script for one program; returns how many of 30 clients got answers, how many sessions survived a drain, and the rest.
+/// Runs the script for one application. Returns how many of the 30 clients got replies, how many sessions survived a
+/// drain, and the full output.
 fn tried(name: &str) -> Result<(String, String, String)> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("applications");
     let done = Command::new(script).arg(name).env("ONEMAC_BIN", binary()?).output()?;
@@ -27,7 +28,7 @@ fn active_ftp_works_and_its_transfers_survive_a_drain() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn passive_ftp_and_tftp_work_where_they_follow_the_rest() -> Result<()> {
+fn passive_ftp_and_tftp_work_when_following_default_service() -> Result<()> {
     for name in ["ftp-passive", "tftp"] {
         let (works, _, said) = tried(name)?;
         ensure!(works == "30 of 30", "{said}");
@@ -38,7 +39,7 @@ fn passive_ftp_and_tftp_work_where_they_follow_the_rest() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn fragments_reach_the_only_host_of_a_tunnel_with_the_setting_that_is_named() -> Result<()> {
+fn suggested_setting_delivers_fragments_to_single_mode_vpn() -> Result<()> {
     let (works, _, said) = tried("openvpn-single-apart")?;
     ensure!(works != "30 of 30" && said.contains("add `- { name: default, follows: vpn }`"), "{said}");
     let (works, _, said) = tried("openvpn-single")?;
@@ -48,7 +49,7 @@ fn fragments_reach_the_only_host_of_a_tunnel_with_the_setting_that_is_named() ->
 
 #[test]
 #[ignore = "needs root"]
-fn connections_to_a_port_that_no_service_names_survive_a_drain() -> Result<()> {
+fn connections_to_unlisted_port_survive_a_drain() -> Result<()> {
     let (works, drained, said) = tried("nginx-unnamed")?;
     ensure!((works.as_str(), drained.as_str()) == ("30 of 30", "30 of 30"), "{said}");
     Ok(())
@@ -56,7 +57,7 @@ fn connections_to_a_port_that_no_service_names_survive_a_drain() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn who_leaves_companions_apart_is_told() -> Result<()> {
+fn warns_when_related_ports_are_in_separate_services() -> Result<()> {
     let (works, _, said) = tried("ftp-apart")?;
     ensure!(works != "30 of 30" && said.contains("add `follows: default` to ftp"), "{said}");
     Ok(())
@@ -64,7 +65,7 @@ fn who_leaves_companions_apart_is_told() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn who_answers_from_another_address_is_told_the_remedy() -> Result<()> {
+fn suggests_fix_for_replies_from_wrong_address() -> Result<()> {
     let (works, _, said) = tried("memcached-wildcard")?;
     ensure!(works == "0 of 30" && said.contains("start it with `-l 192.0.2.53`"), "{said}");
     let (works, _, said) = tried("memcached")?;
@@ -74,7 +75,7 @@ fn who_answers_from_another_address_is_told_the_remedy() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn sessions_by_datagrams_survive_a_drain() -> Result<()> {
+fn udp_sessions_survive_a_drain() -> Result<()> {
     let (works, drained, said) = tried("openvpn")?;
     ensure!((works.as_str(), drained.as_str()) == ("30 of 30", "30 of 30"), "{said}");
     Ok(())
@@ -82,7 +83,7 @@ fn sessions_by_datagrams_survive_a_drain() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn who_binds_the_addresses_of_the_boot_is_told() -> Result<()> {
+fn warns_when_server_binds_only_boot_time_addresses() -> Result<()> {
     let (works, _, said) = tried("coturn-wildcard")?;
     ensure!(works == "0 of 30" && said.contains("not on VIP"), "{said}");
     let (works, _, said) = tried("coturn")?;

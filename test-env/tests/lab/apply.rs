@@ -1,4 +1,4 @@
-//! `onemac apply`: one definition for all hosts, in force on all or on none.
+//! Tests that `onemac apply` activates a configuration on either all hosts or none.
 
 use std::fs;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use onemac_test_env::{Lab, Plan, binary};
 
 #[test]
 #[ignore = "needs root"]
-fn a_definition_comes_into_force_on_all_hosts_or_on_none() -> Result<()> {
+fn apply_is_atomic_across_hosts() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     let former = fs::read_to_string(lab.host(2).definition_path())?;
     let mut definition = lab.definition().clone();
@@ -39,7 +39,7 @@ fn a_definition_comes_into_force_on_all_hosts_or_on_none() -> Result<()> {
         );
     }
 
-    // An owner of the secret on one host must not run commands on the others.
+    // Knowing the secret on one host must not allow running commands on the others.
     definition.hosts[1].weight = 1;
     definition.more = format!("on_event: [{}]\n", binary()?.display());
     fs::write(&file, definition.to_string())?;
@@ -49,7 +49,7 @@ fn a_definition_comes_into_force_on_all_hosts_or_on_none() -> Result<()> {
         "{refused:?}"
     );
     definition.more = String::new();
-    // One host cannot take the definition, so the others return to theirs.
+    // One host cannot write the new configuration, so the others roll back.
     let blocked = lab.host(3).definition_path().with_extension("new");
     fs::create_dir(&blocked)?;
     fs::write(&file, definition.to_string())?;
@@ -70,10 +70,10 @@ fn a_definition_comes_into_force_on_all_hosts_or_on_none() -> Result<()> {
     lab.wait_settled().map(drop)
 }
 
-/// Two definitions are applied meanwhile, and the agents that know of them are restarted.
+/// While the host is down, two configurations are applied and the agents that received them are restarted.
 #[test]
 #[ignore = "needs root"]
-fn a_host_that_was_away_gets_the_definition_when_it_returns() -> Result<()> {
+fn returning_host_receives_missed_config() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     ensure!(lab.host(3).stop_agent()?.success());
     let mut definition = lab.definition().clone();
@@ -92,7 +92,7 @@ fn a_host_that_was_away_gets_the_definition_when_it_returns() -> Result<()> {
     lab.wait_settled()?;
     ensure!(fs::read_to_string(lab.host(3).definition_path())? == definition.to_string());
 
-    // Its operator's own slip is not overwritten later.
+    // A later local edit by the operator is not overwritten, even if it is a mistake.
     ensure!(lab.host(3).stop_agent()?.success());
     lab.host(3).write_definition(lab.definition())?;
     lab.host(3).start_agent()?;

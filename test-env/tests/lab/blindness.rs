@@ -1,4 +1,5 @@
-//! Hosts that gossip while clients do not reach them: every host reports it, and others serve the clients.
+//! Tests hosts that exchange gossip but receive no VIP traffic. Every host reports the problem, and other hosts take
+//! over the clients.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -15,11 +16,11 @@ const EVERY: Duration = Duration::from_millis(100);
 const LOST: &str = "HOST is not receiving VIP traffic";
 const DROPPED: &str = "reaches HOST, but is dropped there before the firewall's input chain";
 
-/// Commands that add a second device, by which the host may then send all packets, or all of one IP version.
+/// Commands that add a second interface, through which the host can then route all traffic or that of one IP version.
 const BY_ANOTHER: &str = "ip link add uplink type veth peer name far; ip link set far up; ip link set uplink up; \
                           ip addr add 203.0.113.9/24 dev uplink; ip addr add 2001:db8:9::9/64 dev uplink nodad;";
 
-/// Commands that keep clients from a host and let them in again, and the machine to type them on.
+/// A delivery fault: the commands that block and unblock a host's client traffic, and the machine to run them on.
 struct Cause<'a> {
     host: &'a Host,
     on: &'a Netns,
@@ -34,7 +35,7 @@ impl Cause<'_> {
     }
 }
 
-/// Lets all causes act at once, checks their effect, and ends them.
+/// Injects all the faults at once, checks their effect, and then reverts them.
 fn keep_clients_away(lab: &Lab, causes: &[Cause]) -> Result<()> {
     let type_in = |commands: fn(&Cause) -> String| {
         causes.iter().try_for_each(|cause| {
@@ -48,19 +49,19 @@ fn keep_clients_away(lab: &Lab, causes: &[Cause]) -> Result<()> {
     lab.blind(&which, || type_in(|cause| cause.begin.clone()), || type_in(|cause| cause.end.clone()))
 }
 
-/// Returns the command that lets the switch flood unknown destinations to a host's port, or not.
+/// Returns the command that turns flooding of unknown destinations on or off for a host's switch port.
 fn flood(host: &Host, on: &str) -> String {
     format!("ip link set {} type bridge_slave flood {on} mcast_flood {on}", host.port())
 }
 
-/// Returns the command for a firewall rule that ignores shared addresses.
+/// Returns the command that adds a firewall drop rule which makes no allowance for VIPs.
 fn rule(family: &str, chain: &str, rule: &str) -> String {
     format!(
         "nft 'table {family} strict {{ chain {chain} {{ type filter hook {chain} priority 0; {rule} drop; }}; }}'"
     )
 }
 
-/// Whether `by` receives the probes of `of` over both IP versions, by a status.
+/// Returns whether `status` shows that `by` receives probes from `of` over both IP versions.
 fn sees(status: &Value, by: &Host, of: &Host) -> bool {
     let sees = &status["sees"][by.name()][of.name()];
     sees["v4_ms"].is_u64() && sees["v6_ms"].is_u64()
@@ -68,7 +69,7 @@ fn sees(status: &Value, by: &Host, of: &Host) -> bool {
 
 #[test]
 #[ignore = "needs root"]
-fn hosts_that_clients_do_not_reach_give_their_shares_up_until_they_do() -> Result<()> {
+fn hosts_release_slices_until_delivery_recovers() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(5))?;
     let [one, two, three, four, five] = [1, 2, 3, 4, 5].map(|number| lab.host(number));
     let (tap, from) = (Capture::start(five.netns(), "eth0")?, Instant::now());
@@ -104,7 +105,7 @@ fn hosts_that_clients_do_not_reach_give_their_shares_up_until_they_do() -> Resul
                 end: "nft delete table netdev police".into(),
                 why: LOST,
             },
-            // The firewall takes packets to an address of another device for spoofed.
+            // The firewall treats packets for an address on another interface as spoofed.
             Cause {
                 host: three,
                 on: three.netns(),
@@ -122,7 +123,8 @@ fn hosts_that_clients_do_not_reach_give_their_shares_up_until_they_do() -> Resul
         ],
     )?;
 
-    // As after `ip link set eth0 down; ip link set eth0 up`: requests arrive, and no answer leaves.
+    // Simulate the state after `ip link set eth0 down; ip link set eth0 up`, in which requests arrive but replies
+    // cannot be sent.
     let without = |host, version: &str, router: &dyn std::fmt::Display| Cause {
         host,
         on: host.netns(),
@@ -132,7 +134,7 @@ fn hosts_that_clients_do_not_reach_give_their_shares_up_until_they_do() -> Resul
     };
     keep_clients_away(&lab, &[without(two, "-4", &addr::ROUTER4), without(three, "-6", &addr::ROUTER6)])?;
 
-    // Trouble of one IP version is enough.
+    // A failure that affects only one IP version is enough.
     let by_another = "ip -6 route replace default dev uplink; ip -6 route add 2001:db8:0:1::/65 dev uplink;";
     let missing = rule("ip6", "prerouting", "fib saddr . iif oif missing");
     let end = "nft delete table ip6 strict; ip link del uplink; ip -6 route add default via";
@@ -173,15 +175,15 @@ fn hosts_that_clients_do_not_reach_give_their_shares_up_until_they_do() -> Resul
     let probes = tap.stop()?.iter().filter(is_probe).count() as f64;
     let seconds = from.elapsed().as_secs_f64();
     eprintln!("h5 has sent and received {probes} probes in {seconds:.1} s");
-    // A delayed host sends its next probe earlier, so a few more are allowed.
+    // A host that was delayed sends its next probe sooner, so allow a few extra.
     ensure!(probes > 5.0 * seconds && probes < 20.0 * seconds + 50.0, "that is not 20 a second");
     Ok(())
 }
 
-/// Neither host receives the other's probes, or only one does: clients' frames tell which of them clients reach.
+/// When probes are lost in one or both directions between two hosts, client frames show which host is still reachable.
 #[test]
 #[ignore = "needs root"]
-fn of_two_hosts_the_one_that_clients_reach_serves() -> Result<()> {
+fn reachable_host_serves_in_two_host_cluster() -> Result<()> {
     let mut plan = Plan::hosts(2);
     plan.definition.more = "partition: majority\n".to_owned();
     let lab = Lab::start(&plan)?;
@@ -191,7 +193,7 @@ fn of_two_hosts_the_one_that_clients_reach_serves() -> Result<()> {
         &lab,
         &[Cause { host: two, on: switch, begin: flood(two, "off"), end: flood(two, "on"), why: LOST }],
     )?;
-    // h2 loses its address, and cannot answer; for longer than the interval of reading the address.
+    // h2 loses its address and cannot reply. This lasts longer than the interval at which the address is re-read.
     let own = two.v4();
     two.netns().run("ip", &["addr", "del", &format!("{own}/24"), "dev", "eth0"])?;
     let alone = || Ok(owned_slices(&one.status()?)? == 1024 && blind(&one.status()?) == ["h2"]);
@@ -203,7 +205,7 @@ fn of_two_hosts_the_one_that_clients_reach_serves() -> Result<()> {
     two.netns().run("sh", &["-c", &back])?;
     lab.wait_settled()?;
 
-    // The probes of h2 get lost, but clients reach it.
+    // h2's probes are lost, but clients can still reach it.
     let watch = Prober::new(lab.clients(), 50, 50).watch(EVERY)?;
     let mute = format!(
         "table netdev mute {{ chain in {{ type filter hook ingress device {} priority 0; udp dport 7946 ether daddr \

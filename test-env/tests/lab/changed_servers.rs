@@ -1,4 +1,4 @@
-//! Connections of director mode survive changes of the servers, together with other trouble.
+//! Tests that connections in director mode survive changes to the real servers, even when combined with other faults.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
@@ -14,11 +14,11 @@ use socket2::SockRef;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const PORT: u16 = 5300;
-/// The first two real servers, on the clients' segment and behind the directors.
+/// Addresses of the first two real servers, when on the service network and when behind the directors.
 const ON_LAN: [&str; 2] = ["192.0.2.151", "192.0.2.152"];
 const BEHIND: [&str; 2] = ["10.77.0.151", "10.77.0.152"];
 
-/// Connection whose server has sent its name.
+/// A connection on which the server has already sent its name.
 struct Reader {
     client: IpAddr,
     server: String,
@@ -48,7 +48,7 @@ fn fetch_all(readers: &mut [Reader], bytes: usize) -> Result<()> {
     Ok(())
 }
 
-/// A service whose checks are quick, with these keys in `backends` and these servers.
+/// Returns the config for a service with fast health checks, the given `backends` keys and the given real servers.
 fn service(port: u16, keys: &str, servers: &[&str]) -> String {
     let servers: String = servers.iter().map(|address| format!("{{ address: \"{address}\" }}, ")).collect();
     format!(
@@ -57,7 +57,7 @@ fn service(port: u16, keys: &str, servers: &[&str]) -> String {
     )
 }
 
-/// Starts the directors of these services, and machines that serve [`PORT`] and the next port.
+/// Starts directors for the given services, and real servers that listen on [`PORT`] and the next port.
 fn start(mut plan: Plan, services: &[String], machines: u8) -> Result<(Lab, Vec<RealServer>, Vec<Server>)> {
     plan.definition.more = format!("services:\n{}", services.concat());
     let lab = Lab::build(&plan)?;
@@ -76,7 +76,7 @@ fn start(mut plan: Plan, services: &[String], machines: u8) -> Result<(Lab, Vec<
     Ok((lab, machines, servers))
 }
 
-/// Connects these clients, again and again until that many servers have some of them.
+/// Connects the clients, retrying until their connections are spread over `servers` real servers.
 fn connect(lab: &Lab, clients: &[IpAddr], port: u16, servers: usize) -> Result<Vec<Reader>> {
     let mut readers: Vec<Reader> = Vec::new();
     lab.wait_until("every server to have clients", PATIENCE, || {
@@ -93,18 +93,18 @@ fn drain(lab: &Lab, server: &str, port: u16) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a map of a host's table of this family has a connection.
+/// Waits until the given map in a host's nftables table contains a connection.
 fn wait_remembered(lab: &Lab, host: usize, family: &str, map: &str) -> Result<()> {
     let list = || lab.host(host).netns().run("nft", &["list", "map", family, "onemac", map]);
     lab.wait_until(&format!("a connection in {map} of h{host}"), PATIENCE, || Ok(list()?.contains(" : 0x")))
         .map(drop)
 }
 
-/// The answers meet a narrow link: the router's error messages must find the server, to which no hash leads any more. Then the
-/// director of the connections dies.
+/// The replies cross a low-MTU link, so the router's ICMP errors must reach the drained server, which the hash no
+/// longer selects. Then the connections' director fails.
 #[test]
 #[ignore = "needs root"]
-fn connections_to_a_drained_server_survive_a_narrow_way_and_a_director() -> Result<()> {
+fn connections_to_drained_server_survive_low_mtu_and_failover() -> Result<()> {
     let plan = Plan { narrow_mtu: Some(1300), ..Plan::hosts(2).lease("2s") };
     let v6 = ["2001:db8:0:1::2:1", "2001:db8:0:1::2:2", "2001:db8:0:1::2:3"];
     let servers = [&ON_LAN[..], &["192.0.2.153"], &v6].concat();
@@ -120,7 +120,7 @@ fn connections_to_a_drained_server_survive_a_narrow_way_and_a_director() -> Resu
     lab.wait_settled()?;
     fetch_all(&mut readers, 10_000)?;
 
-    // A machine that is gone cannot reset its connections: the directors must.
+    // A server that is down cannot reset its connections, so the directors must do it.
     lab.switch().netns().ip("link set s2 down")?;
     for reader in readers.iter_mut().filter(|reader| reader.server == "s2") {
         let ended = reader.fetch(10_000).err().map(|error| error.kind());
@@ -129,10 +129,11 @@ fn connections_to_a_drained_server_survive_a_narrow_way_and_a_director() -> Resu
     fetch_all(&mut readers.into_iter().filter(|reader| reader.server != "s2").collect::<Vec<_>>(), 10_000)
 }
 
-/// Clients go on asking, and so does the kernel for the MAC address: no answer must count as silence all the same.
+/// Clients keep sending and the kernel keeps trying to resolve the server's MAC address. The server must still be
+/// detected as down when it does not reply.
 #[test]
 #[ignore = "needs root"]
-fn clients_of_a_dead_machine_are_told_with_nat() -> Result<()> {
+fn nat_resets_connections_to_failed_server() -> Result<()> {
     let plan = Plan { gossip_network: true, ..Plan::hosts(2).lease("2s") };
     let by_gateway =
         service(PORT, "method: nat, gateway: { address: 10.77.0.254, interface: eth1 }", &BEHIND);
@@ -152,7 +153,7 @@ fn clients_of_a_dead_machine_are_told_with_nat() -> Result<()> {
         lab.switch().netns().ip("link set s2 up")?;
     }
 
-    // The same where another director, which has died, has told of the connections.
+    // The same applies to connections inherited from a director that has failed.
     let wait_backends = |what: &str, is_so: &dyn Fn(&serde_json::Value) -> bool| {
         lab.wait_until(what, PATIENCE, || {
             let all = lab.hosts().iter().map(|host| host.status()).collect::<Result<Vec<_>>>()?;
@@ -178,16 +179,17 @@ fn clients_of_a_dead_machine_are_told_with_nat() -> Result<()> {
     Ok(())
 }
 
-/// The machine lives, and so do its connections, but the operator wants clients to leave a server that fails its check.
+/// The real server and its connections are still up, but the operator has configured clients to be disconnected from a
+/// server that fails its health check.
 #[test]
 #[ignore = "needs root"]
-fn clients_of_an_ill_server_are_let_go_where_that_is_wanted() -> Result<()> {
+fn resets_connections_to_unhealthy_server_when_configured() -> Result<()> {
     let services = [(PORT, "method: direct"), (PORT + 1, "method: nat, snat: true")]
         .map(|(port, method)| service(port, &format!("{method}, inhibit_on_failure: false"), &ON_LAN));
     let (lab, _machines, mut servers) = start(Plan::hosts(2).lease("2s"), &services, 2)?;
     for port in [PORT + 1, PORT] {
         let mut readers = connect(&lab, &client_v4(30), port, 2)?;
-        // The second machine accepts nobody at this port any more, and goes on with those that it has.
+        // The second server stops accepting connections on this port, but keeps serving its existing ones.
         servers.pop();
         for reader in &mut readers {
             let mut told = reader.fetch(10);
@@ -204,17 +206,17 @@ fn clients_of_an_ill_server_are_let_go_where_that_is_wanted() -> Result<()> {
     Ok(())
 }
 
-/// Clients that have said all that they had to say still read, and their director dies.
+/// Clients have finished sending and are still reading when their director fails.
 #[test]
 #[ignore = "needs root"]
-fn half_closed_connections_to_a_drained_server_survive_a_director() -> Result<()> {
+fn half_closed_connections_to_drained_server_survive_failover() -> Result<()> {
     const BYTES: usize = 1_000_000;
     let (lab, _machines, _servers) =
         start(Plan::hosts(2).lease("2s"), &[service(PORT, "method: direct", &ON_LAN)], 2)?;
     let mut readers = connect(&lab, &client_v4(40), PORT, 2)?;
     for reader in &mut readers {
         let stream = reader.connection.get_mut();
-        // Most of the answer waits at the server.
+        // A small receive buffer keeps most of the response queued on the server.
         SockRef::from(&*stream).set_recv_buffer_size(16_384)?;
         writeln!(stream, "{BYTES}")?;
         stream.shutdown(Shutdown::Write)?;
@@ -223,7 +225,8 @@ fn half_closed_connections_to_a_drained_server_survive_a_director() -> Result<()
     wait_remembered(&lab, 2, "netdev", "inherited4")?;
     lab.host(1).power_off()?;
     lab.wait_settled()?;
-    // All at once: one after the other, the last ones would be silent for minutes on a busy machine.
+    // Read concurrently. If the reads were sequential, the last connections would be idle for minutes on a busy
+    // machine.
     let read = |reader: &mut Reader| {
         let read = reader.connection.read_exact(&mut vec![0; BYTES]);
         read.with_context(|| format!("the connection of {} to {} broke", reader.client, reader.server))
@@ -234,15 +237,16 @@ fn half_closed_connections_to_a_drained_server_survive_a_director() -> Result<()
     })
 }
 
-/// A client sends its first segment again and again, and conntrack would send each to the server that got the first.
+/// A client retransmits its SYN, and conntrack would normally send every retransmission to the server that got the
+/// first one.
 #[test]
 #[ignore = "needs root"]
-fn clients_that_connect_as_a_server_dies_get_another_one_with_nat() -> Result<()> {
+fn nat_redirects_pending_connections_when_server_fails() -> Result<()> {
     let services = [service(PORT, "method: nat, snat: true", &ON_LAN)];
     let (lab, machines, _servers) = start(Plan::hosts(2).lease("2s"), &services, 2)?;
     let clients = client_v4(20);
     connect(&lab, &clients, PORT, 2)?;
-    // The machine still answers ARP, so it is not taken for gone.
+    // The server still replies to ARP, so it is not considered down.
     machines[1]
         .netns()
         .run("nft", &["table ip dead { chain in { type filter hook input priority 0; drop; }; }"])?;
@@ -253,14 +257,14 @@ fn clients_that_connect_as_a_server_dies_get_another_one_with_nat() -> Result<()
     })
 }
 
-/// The first map of connections is full of others, and then a server is drained.
+/// A server is drained after other connections have filled the first connection map.
 #[test]
 #[ignore = "needs root"]
 fn connections_beyond_the_first_map_survive_a_drain() -> Result<()> {
     const FIRST_MAP: u32 = 131_072;
     let services = [service(PORT, "method: direct", &ON_LAN)];
     let (lab, machines, _servers) = start(Plan::hosts(1).lease("5s"), &services, 2)?;
-    // The other clients do not exist: nobody is to answer them.
+    // The filler clients do not exist, so the servers must not reply to them.
     let deaf =
         "table ip deaf { chain in { type filter hook input priority 0; ip saddr 198.19.0.0/16 drop; }; }";
     machines.iter().try_for_each(|machine| machine.netns().run("nft", &[deaf]).map(drop))?;
@@ -270,7 +274,7 @@ fn connections_beyond_the_first_map_survive_a_drain() -> Result<()> {
         let client = (Ipv4Addr::new(198, 19, 0, n as u8), 1024 + (n >> 8) as u16);
         let packet = tcp_packet(client.into(), (addr::VIP4, PORT).into(), ACK, &[]);
         let frame = ethernet_ip(mac(addr::CLUSTER_MAC), mac(addr::ROUTER_MAC), &packet);
-        // A connection is remembered for long from its second segment on.
+        // A connection gets the long timeout only after its second segment.
         (0..2).try_for_each(|_| wire.send(&frame))?;
     }
     let mut readers = connect(&lab, &client_v4(60), PORT, 2)?;

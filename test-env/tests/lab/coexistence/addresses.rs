@@ -15,7 +15,7 @@ use super::support::*;
 fn vip_is_never_the_source_of_the_hosts_own_connections() -> Result<()> {
     let lab = Lab::build(&pair(""))?;
     let host = lab.host(1);
-    // The router's link-local address follows from its MAC address.
+    // The router's link-local address is derived from its MAC address.
     let remove =
         format!("addr del {}/64 dev eth0\nroute replace default via fe80::ff:fe00:1 dev eth0", host.v6());
     host.netns().ip(&remove)?;
@@ -43,7 +43,7 @@ fn vip_is_never_the_source_of_the_hosts_own_connections() -> Result<()> {
 
 /// Sends unicast solicitations without a link-layer address option, and returns the flags of the reply.
 fn solicit(lab: &Lab) -> Result<u8> {
-    // Some other address of the neighbour, which no host has resolved yet.
+    // Use one of the neighbour's other addresses, which no host has resolved yet.
     let from = IpAddr::from(onemac_test_env::neighbour_v6(7)[6]);
     let packet = icmp_packet(from, VIPS[1], 135, &addr::VIP6.octets());
     let frame = ethernet_ip(mac(addr::CLUSTER_MAC), mac(addr::NEIGHBOUR_MAC), &packet);
@@ -88,7 +88,7 @@ fn advertisements_of_a_router_have_the_router_flag() -> Result<()> {
     Ok(())
 }
 
-/// The hosts have no other address in the subnet, and their router does not know it.
+/// The hosts have no other address in the VIP's subnet, and their router has no route to it.
 #[test]
 #[ignore = "needs root"]
 fn vip_with_a_prefix_length_serves_its_subnet() -> Result<()> {
@@ -103,7 +103,7 @@ fn vip_with_a_prefix_length_serves_its_subnet() -> Result<()> {
     lab.neighbour().ip("addr add 10.9.0.50/24 dev eth0\naddr add 2001:db8:9::50/64 dev eth0 nodad")?;
     let before = Snapshot::take(lab.host(1).netns())?;
     let _servers = serve(&lab)?;
-    // Each host serves the client once.
+    // Drain each host in turn, so that both get to serve the client.
     for host in lab.hosts() {
         command(host, "drain")?;
         lab.wait_settled()?;
@@ -120,7 +120,7 @@ fn vip_with_a_prefix_length_serves_its_subnet() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn doctor_names_the_interface_that_dnsmasq_needs() -> Result<()> {
+fn doctor_suggests_interface_for_dnsmasq() -> Result<()> {
     let check = "{ type: dns, query: printer.example.org, interval: 1s }";
     let lab =
         Lab::build(&pair(&format!("{{ name: dns, ports: [53], protocols: [udp, tcp], check: {check} }}")))?;
@@ -157,7 +157,7 @@ fn status_warns_of_gateway_traffic_while_router_is_off() -> Result<()> {
         Ok(warns_of(&lab.host(1).status()?, "`router` is off"))
     };
     lab.wait_until("the warning", PATIENCE, || warns_after_packet_to(client_v4(1)[0]))?;
-    // Packets for a neighbour come from a stale ARP entry, and do not keep the warning up.
+    // Packets addressed to a neighbour are caused by a stale ARP entry, and do not keep the warning active.
     lab.wait_until("its end", PATIENCE, || warns_after_packet_to([192, 0, 2, 54].into()).map(|warns| !warns))
         .map(drop)
 }

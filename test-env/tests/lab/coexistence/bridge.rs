@@ -1,4 +1,4 @@
-//! Bridges with `bridge-nf-call-iptables=1`, as Docker and Kubernetes set it.
+//! Tests bridges with `bridge-nf-call-iptables=1`, which Docker and Kubernetes set.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +35,7 @@ fn bridged(mut plan: Plan, nf_call: &str) -> Result<Lab> {
     Ok(lab)
 }
 
-/// Adds a guest with twenty addresses of the LAN to a bridge of h1, and checks that both hosts serve it.
+/// Attaches a guest with twenty LAN addresses to a bridge on h1, and checks that both hosts serve it.
 fn ensure_guest_is_served(lab: &Lab, bridge: &str) -> Result<()> {
     let guest = Netns::create(&format!("{}guest", lab.prefix()))?;
     let plug = format!(
@@ -108,7 +108,7 @@ fn published_port_is_served_by_one_host() -> Result<()> {
     lab.wait_settled()?;
     let mut connections = Vec::new();
     for client in client_v4(20) {
-        // This fails on a second reply.
+        // This fails if a duplicate reply arrives.
         ask_udp(lab.clients(), client, (VIPS[0], PORT).into(), 10, PATIENCE)?;
         connections.push(Connection::open(lab.clients(), client, (VIPS[0], PORT).into())?);
     }

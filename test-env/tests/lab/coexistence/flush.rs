@@ -1,4 +1,4 @@
-//! `nft flush ruleset` on one host is harmless to the clients of the others.
+//! Tests that `nft flush ruleset` on one host does not affect the clients of the other hosts.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -32,7 +32,7 @@ fn ensure_unnoticed(
 ) -> Result<()> {
     let mut switch = lab.switch().watch(lab.dir())?;
     let clients = Clients::start(lab.clients(), LOAD)?;
-    // It sends from the unicast cluster MAC, which the other link modes do not have.
+    // This generator sends from the unicast cluster MAC, which the other link modes do not use.
     let _chatter = (!lab.definition().more.contains("link:")).then(|| Chatter::start(lab.host(1)));
     let is_over = &AtomicBool::new(false);
     thread::scope(|scope| {
@@ -83,7 +83,7 @@ fn twenty_reloads_reset_no_connection_and_duplicate_no_reply() -> Result<()> {
     ensure_reloads_are_harmless(&pair(""))
 }
 
-/// Flushes the rules of h1 while its agent cannot restore them, and leaves it so for a while.
+/// Flushes h1's rules while its agent cannot restore them, and leaves the host in that state for a while.
 fn ensure_fenced_without_agent(plan: &Plan, signal: Signal) -> Result<(Lab, Vec<Server>)> {
     let lab = Lab::build(plan)?;
     lab.start_responders()?;
@@ -131,7 +131,7 @@ fn flushed_host_with_a_hung_agent_stays_silent_and_clean_is_refused() -> Result<
     ensure_alive(&mut connect_clients(&lab)?)
 }
 
-/// The saved rules give h1 every slice, and carry the token with which its agent renews the lease.
+/// The saved rules assign every slice to h1, and contain the token that its agent uses to renew the lease.
 #[test]
 #[ignore = "needs root"]
 fn loading_a_saved_ruleset_does_not_revive_its_slices() -> Result<()> {

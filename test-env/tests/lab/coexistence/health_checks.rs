@@ -1,4 +1,4 @@
-//! Health checks reach this host's own server, whatever NAT and mark rules the host has.
+//! Tests that health checks reach the local server regardless of the host's NAT and mark rules.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,7 +14,7 @@ const PODMAN_MARK: &str = "table inet podman {
     chain postrouting { type nat hook postrouting priority srcnat; meta mark & 0x2000 == 0x2000 masquerade; }
 }";
 
-/// Waits until every service of the host has this health.
+/// Waits until every service on the host has the given health state.
 fn wait_health(lab: &Lab, host: &Host, healthy: bool) -> Result<()> {
     lab.wait_until(&format!("healthy to be {healthy}"), PATIENCE, || {
         let status = host.status()?;
@@ -26,7 +26,8 @@ fn wait_health(lab: &Lab, host: &Host, healthy: bool) -> Result<()> {
     .map(drop)
 }
 
-/// Checks of every kind must fail while h1 has no servers, although h2 has, and pass once it has them.
+/// Verifies that every type of health check fails on h1 while only h2 runs the servers, and passes once h1 runs them
+/// too.
 fn ensure_checks_are_right_behind(rules: &str) -> Result<()> {
     let connect = format!("exec 3<>/dev/tcp/{}/9003", addr::VIP4);
     let services = [
@@ -57,31 +58,31 @@ fn ensure_checks_are_right_behind(rules: &str) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn behind_the_masquerade_mark_of_kube_proxy() -> Result<()> {
+fn checks_work_with_kube_proxy_masquerade_mark() -> Result<()> {
     ensure_checks_are_right_behind(KUBE_PROXY)
 }
 
 #[test]
 #[ignore = "needs root"]
-fn behind_the_masquerade_mark_of_podman() -> Result<()> {
+fn checks_work_with_podman_masquerade_mark() -> Result<()> {
     ensure_checks_are_right_behind(PODMAN_MARK)
 }
 
 #[test]
 #[ignore = "needs root"]
-fn behind_a_masquerade_rule_for_the_lan() -> Result<()> {
+fn checks_work_with_lan_masquerade_rule() -> Result<()> {
     ensure_checks_are_right_behind(LAN_MASQUERADE)
 }
 
 #[test]
 #[ignore = "needs root"]
-fn behind_a_connmark_restore() -> Result<()> {
+fn checks_work_with_connmark_restore() -> Result<()> {
     ensure_checks_are_right_behind(CONNMARK_RESTORE)
 }
 
 #[test]
 #[ignore = "needs root"]
-fn server_that_is_bound_to_the_service_interface_passes() -> Result<()> {
+fn check_passes_for_server_bound_to_service_interface() -> Result<()> {
     let lab = Lab::build(&pair("{ name: app, ports: [9000], check: { type: tcp, interval: 1s } }"))?;
     let host = lab.host(1);
     let _listener = host.netns().within(|| {

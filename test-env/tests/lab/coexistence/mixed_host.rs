@@ -1,5 +1,5 @@
-//! The whole property: on hosts with a realistic mix of software, started before or after the agent, onemac and the other
-//! software both work, and nothing of onemac remains afterwards.
+//! End-to-end test on hosts with a realistic mix of software, started before or after the agent. Both onemac and the
+//! other software must work, and onemac must leave nothing behind.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ fn start_software(lab: &Lab, hosts: &[Host]) -> Result<Vec<Process>> {
         for rules in [KUBE_PROXY, LAN_MASQUERADE, CONNMARK_RESTORE] {
             host.netns().run("nft", &[rules])?;
         }
-        // The rule comes first, so its table needs the route to the container too.
+        // The source routing rule is evaluated first, so its table also needs a route to the container.
         source_routing(host)?;
         host.netns().ip("route add throw 10.88.0.0/16 table 100")?;
     }
@@ -74,7 +74,7 @@ fn ensure_coexistence(agent_starts_first: bool) -> Result<()> {
     lab.hosts().iter().try_for_each(|host| ensure_software_works(&lab, host))?;
     ensure_drain_is_harmless(&lab)?;
 
-    // A restart keeps the connections; a crash moves the clients.
+    // A restart preserves connections, and a crash moves the clients to the other host.
     let mut connections = connect_clients(&lab)?;
     command(lab.host(1), "restart")?;
     lab.wait_settled()?;
