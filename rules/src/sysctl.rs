@@ -1,47 +1,47 @@
-//! The kernel settings that the shared address needs, as a table: path, value, reason. The agent reads,
-//! compares, writes, and restores.
+//! The sysctls that the VIP needs, as a table of path, value and reason. The agent reads, compares, writes and restores
+//! them.
 //!
-//! Settings that were left out on purpose, and the reasons, are in docs/reference/sysctls.md.
+//! docs/reference/sysctls.md lists the settings that are deliberately omitted, and why.
 
 use std::net::IpAddr;
 
 use crate::wanted::{Gateway, Wanted};
 
-/// One setting.
+/// A required sysctl setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sysctl {
-    /// Path below /proc/sys, with slashes: device names may contain dots.
+    /// Path relative to /proc/sys. Uses slashes because interface names may contain dots.
     pub path: String,
-    /// Value to write if the present one is not accepted.
+    /// Value to write if the current one is not acceptable.
     pub value: u32,
-    /// Values that may stay, `value` among them: an operator may have chosen to be stricter.
+    /// Acceptable values, including `value`. An operator may have chosen a stricter one.
     pub accepted: &'static [u32],
-    /// Whether any larger value may stay too.
+    /// Whether any larger value is also acceptable.
     pub or_more: bool,
-    /// The same setting for all devices, where the kernel acts on the larger of the two.
+    /// Path of the corresponding `all` setting, if the kernel uses the larger of the two values.
     pub combined_with: Option<String>,
-    /// Whether the kernel may lack it, which is no error.
+    /// Whether it is acceptable for the kernel not to have this setting.
     pub optional: bool,
     /// Reason for the setting.
     pub reason: &'static str,
 }
 
 impl Sysctl {
-    /// Whether the kernel acts as wanted, from the value of the setting and, where there is one, of
-    /// [`combined_with`](Self::combined_with).
+    /// Whether the effective value is acceptable, given the setting's own value and that of
+    /// [`combined_with`](Self::combined_with), if any.
     ///
-    /// If it does not although `own` is the wanted value, the setting for all devices is in the way, and
-    /// that one is not the agent's to change.
+    /// If this returns false even though `own` is correct, the `all` setting is overriding it. The agent must not
+    /// change that setting.
     pub fn is_met(&self, own: u32, all: Option<u32>) -> bool {
         let acts_as = own.max(all.unwrap_or(0));
         self.accepted.contains(&acts_as) || self.or_more && acts_as > self.value
     }
 }
 
-/// The settings for a service device and the macvlan device on it that holds the shared addresses, in the
-/// order in which they are to be made.
+/// Returns the settings for a service interface and the macvlan interface on top of it that holds the VIPs, in the
+/// order in which they must be applied.
 ///
-/// `tracked` says whether connections of any service are followed.
+/// `tracked` is true if any service uses connection tracking.
 pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tracked: bool) -> Vec<Sysctl> {
     let mut table = Vec::new();
     if tracked {
@@ -51,7 +51,7 @@ pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tra
             accepted,
             or_more: value > 1,
             combined_with: None,
-            // The setting appears with conntrack, which the rules load.
+            // The setting only exists once the rules have loaded conntrack.
             optional: true,
             reason,
         };
@@ -74,13 +74,13 @@ pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tra
             device,
             "arp_ignore",
             1,
-            // Not 3: it answers for addresses of other devices unless they have scope host.
+            // 3 is not acceptable, because it replies for addresses on other interfaces unless they have host scope.
             &[1, 2, 8],
             "the service interface must not answer ARP requests for a VIP with its own MAC address",
         ));
         table.push(Sysctl {
             combined_with: None,
-            // For all devices: replies may leave by any, also by one that comes later.
+            // Set this for all interfaces, because replies may leave through any of them, including ones added later.
             ..combined(
                 V4,
                 "all",
@@ -92,13 +92,13 @@ pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tra
             )
         });
     }
-    // Also without an IPv4 VIP: these keep the device from speaking for the host's own addresses.
+    // These are needed even without an IPv4 VIP, to stop the interface from answering ARP for the host's own addresses.
     table.push(combined(
         V4,
         shared_device,
         "arp_ignore",
         1,
-        // Not 2: a /32 has no neighbours in its subnet, so no question would be answered.
+        // 2 is not acceptable, because a /32 has no neighbours in its subnet, so no ARP request would be answered.
         &[1],
         "the macvlan interface must not answer ARP requests for the host's own addresses with the cluster \
          MAC",
@@ -121,7 +121,7 @@ pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tra
         "the macvlan interface must not answer proxy ARP with the cluster MAC",
     ));
     table.push(Sysctl {
-        // The kernel asks only the device that a packet came in by.
+        // The kernel only checks the setting of the ingress interface.
         combined_with: None,
         ..combined(
             V4,
@@ -152,7 +152,7 @@ pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tra
             "without an IPv6 VIP, the interface needs no link-local address and no multicast listener \
              reports",
         );
-        // A kernel without IPv6 (`ipv6.disable=1`) does not have it.
+        // The setting does not exist if IPv6 is disabled in the kernel (`ipv6.disable=1`).
         table.push(Sysctl { optional: true, ..silent });
         return table;
     }
@@ -182,8 +182,8 @@ pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tra
     table
 }
 
-/// All settings for a [`Wanted`] except [`forwarding`]: only the host knows the devices that lead to real servers. Without
-/// `takes_v6` the shared device is to have no IPv6 address.
+/// Returns all settings for a [`Wanted`] except [`forwarding`], because only the host knows which interfaces lead to
+/// real servers. If `takes_v6` is false, the macvlan interface will have no IPv6 address.
 pub fn of(what: &Wanted, takes_v6: bool) -> Vec<Sysctl> {
     let has = |addresses: &[IpAddr], v4| addresses.iter().any(|address| address.is_ipv4() == v4);
     let tracked = what.services.iter().any(|service| service.tracked);
@@ -211,7 +211,7 @@ pub fn of(what: &Wanted, takes_v6: bool) -> Vec<Sysctl> {
     }
     if let Some(Gateway { device, shared, addresses, .. }) = &what.gateway {
         let more = wanted(device, shared, has(addresses, true), has(addresses, false), false);
-        // One of the settings is for all devices.
+        // Skip duplicates, because one of the settings applies to all interfaces.
         table.extend(
             more.into_iter().filter(|new| !table.iter().any(|old| old.path == new.path)).collect::<Vec<_>>(),
         );
@@ -219,26 +219,26 @@ pub fn of(what: &Wanted, takes_v6: bool) -> Vec<Sysctl> {
     table
 }
 
-/// The setting for each interface of a host whose only global IPv6 addresses are VIPs.
+/// Returns the setting for each interface of a host whose only global IPv6 addresses are VIPs.
 pub fn no_vip_as_source(device: &str) -> Sysctl {
     let reason =
         "the host's own connections must not come from a VIP, because other hosts would get the replies";
     Sysctl { optional: true, ..single(device, "use_oif_addrs_only", 1, reason) }
 }
 
-/// The setting for another NIC in the subnet of an IPv4 VIP.
+/// Returns the setting for another NIC in the subnet of an IPv4 VIP.
 pub fn no_arp_for_vips(device: &str) -> Sysctl {
     let reason = "while the nftables rules are flushed, a second NIC must not answer ARP requests for a VIP";
     Sysctl { optional: true, ..combined(V4, device, "arp_ignore", 1, &[1, 2, 8], reason) }
 }
 
-/// The settings for hosts that translate destinations for real servers; `devices` lead to clients and servers.
+/// Returns the settings for hosts that DNAT to real servers. `devices` are the interfaces facing clients and servers.
 pub fn forwarding<'a>(devices: impl IntoIterator<Item = &'a str>, has_v4: bool, has_v6: bool) -> Vec<Sysctl> {
     let mut table = Vec::new();
     for device in devices {
         if has_v4 {
             table.push(Sysctl {
-                // The kernel asks only the device that a packet came in by.
+                // The kernel only checks the setting of the ingress interface.
                 combined_with: None,
                 ..combined(
                     V4,
@@ -252,8 +252,8 @@ pub fn forwarding<'a>(devices: impl IntoIterator<Item = &'a str>, has_v4: bool, 
         }
         if has_v6 {
             table.push(Sysctl {
-                // Before Linux 6.17 there is one setting for all devices, which changes what the host does with router
-                // advertisements: that one is the operator's.
+                // Before Linux 6.17 there is only a global setting. It also changes how the host handles router
+                // advertisements, so it is left to the operator.
                 optional: true,
                 ..single(
                     device,
@@ -275,8 +275,8 @@ fn path(family: &str, device: &str, name: &str) -> String {
     format!("net/{family}/conf/{device}/{name}")
 }
 
-/// A setting that the kernel combines with the one for all devices by taking the larger (for switches: by
-/// "or", which is the same).
+/// Builds a setting whose effective value is the maximum of itself and the `all` setting. For booleans the kernel uses
+/// OR, which is equivalent.
 fn combined(
     family: &str,
     device: &str,
@@ -296,7 +296,7 @@ fn combined(
     }
 }
 
-/// An IPv6 setting that stands alone and must be exactly this.
+/// Builds an IPv6 setting that is independent of `all` and must have exactly this value.
 fn single(device: &str, name: &str, value: u32, reason: &'static str) -> Sysctl {
     Sysctl {
         path: path(V6, device, name),
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn every_value_is_accepted_and_every_path_is_there_once() {
+    fn values_are_acceptable_and_paths_are_unique() {
         for (v4, v6, tracked) in [(true, true, true), (true, false, false), (false, true, true)] {
             let table = wanted("eth0.7", "onemac0", v4, v6, tracked);
             for (n, setting) in table.iter().enumerate() {
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stricter_choice_stays_and_a_laxer_one_does_not() {
+    fn accepts_stricter_values_and_rejects_laxer_ones() {
         let table = wanted("eth0", "onemac0", true, true, false);
         let ignore = find(&table, "net/ipv4/conf/eth0/arp_ignore");
         assert!(ignore.is_met(2, None) && ignore.is_met(8, None) && ignore.is_met(0, Some(1)));
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn without_ipv6_it_is_switched_off() {
+    fn disables_ipv6_without_ipv6_vip() {
         let table = wanted("eth0", "onemac0", true, false, false);
         let v6: Vec<&str> =
             table.iter().map(|s| s.path.as_str()).filter(|p| p.starts_with("net/ipv6")).collect();
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn without_ipv4_the_service_device_is_left_alone() {
+    fn leaves_service_interface_alone_without_ipv4_vip() {
         let table = wanted("eth0", "onemac0", false, true, false);
         assert!(table.iter().all(|s| !s.path.contains("/eth0/")), "{table:#?}");
         find(&table, "net/ipv4/conf/onemac0/arp_ignore");

@@ -1,17 +1,18 @@
-//! A ruleset as `nft -f` reads it and as people type it.
+//! Renders a ruleset in the syntax that `nft -f` reads.
 //!
-//! The text is the whole transaction: it makes the tables anew in one go, as `netlink` does.
+//! The text is a complete transaction that recreates the tables atomically, as `netlink` does.
 
 use std::fmt::Write;
 use std::net::{IpAddr, SocketAddr};
 
 use crate::model::*;
 
-/// Width to which element lists are filled.
+/// Column at which element lists are wrapped.
 const COLUMNS: usize = 100;
 
 impl Ruleset {
-    /// The ruleset as text for `nft -f`: replaces an earlier one of the same tables, touches no other.
+    /// Renders the ruleset for `nft -f`. Loading it replaces earlier versions of the same tables and leaves all others
+    /// alone.
     pub fn to_nft(&self) -> String {
         let mut out = String::new();
         for table in &self.tables {
@@ -92,7 +93,7 @@ impl Chain {
 }
 
 impl Set {
-    /// The line that declares the types of its keys and data.
+    /// Returns the line that declares the set's key and data types.
     pub fn declaration(&self) -> String {
         let key = self.key.to_nft();
         match self.data {
@@ -106,7 +107,7 @@ impl Set {
 }
 
 impl Element {
-    /// The element as nft shows it.
+    /// Formats the element in nft syntax.
     pub fn to_nft(&self) -> String {
         let mut text = self.key.to_nft();
         if let Some(timeout) = self.timeout {
@@ -120,7 +121,7 @@ impl Element {
 }
 
 impl Key {
-    /// The key as nft shows it.
+    /// Formats the key in nft syntax.
     pub fn to_nft(&self) -> String {
         match self {
             Self::Ipv4(a) => a.to_string(),
@@ -141,7 +142,7 @@ impl Key {
 }
 
 impl Data {
-    /// The data as nft shows them.
+    /// Formats the data in nft syntax.
     pub fn to_nft(&self) -> String {
         match self {
             Self::Verdict(verdict) => verdict.to_nft(),
@@ -152,12 +153,12 @@ impl Data {
 }
 
 impl KeyType {
-    /// Whether nft declares the type by an expression (`typeof`).
+    /// Whether the type is declared with a `typeof` expression.
     pub(crate) fn is_typeof(self) -> bool {
         matches!(self, Self::Time | Self::Slice { .. } | Self::Raw(_) | Self::RawPair(..))
     }
 
-    /// The set's type as nft declares it.
+    /// Formats the set's type declaration in nft syntax.
     pub fn to_nft(self) -> String {
         match self {
             Self::Ipv4 => "type ipv4_addr".into(),
@@ -181,7 +182,7 @@ impl KeyType {
 }
 
 impl Hook {
-    /// The line that makes a chain a base chain.
+    /// Formats the line that declares a base chain.
     pub fn to_nft(&self) -> String {
         let priority = match self.priority {
             0 => "filter".into(),
@@ -193,7 +194,7 @@ impl Hook {
 }
 
 impl Place {
-    /// The hook's name in nft syntax, with its device.
+    /// Formats the hook's name and interface in nft syntax.
     pub fn to_nft(&self) -> String {
         match self {
             Self::Ingress(device) => format!("ingress device \"{device}\""),
@@ -207,7 +208,7 @@ impl Place {
 }
 
 impl Rule {
-    /// The rule as people type it.
+    /// Formats the rule in nft syntax.
     pub fn to_nft(&self) -> String {
         let mut words: Vec<String> = self.statements.iter().map(Statement::to_nft).collect();
         if let Some(comment) = &self.comment {
@@ -217,7 +218,7 @@ impl Rule {
     }
 }
 
-/// The end of a translation.
+/// Formats the target of a NAT statement.
 fn end(address: IpAddr, port: Option<u16>) -> String {
     let family = if address.is_ipv4() { "ip" } else { "ip6" };
     match port {
@@ -231,7 +232,7 @@ impl Statement {
         match self {
             Self::Compare(left, op, right) => {
                 let op = match op {
-                    // After `&` nft requires the sign.
+                    // nft requires an explicit operator after `&`.
                     Op::Eq
                         if matches!(
                             left,
@@ -343,7 +344,7 @@ impl Expr {
 }
 
 impl Part {
-    /// Name of the bytes, or their place.
+    /// Formats the field name, or the raw offset and length, in nft syntax.
     pub fn to_nft(self) -> String {
         match self {
             Self::Field(field) => field.to_nft().into(),
@@ -353,7 +354,7 @@ impl Part {
 }
 
 impl RawField {
-    /// `@base,offset,length`, both in bits.
+    /// Formats the field as `@base,offset,length`, with the offset and length in bits.
     pub fn to_nft(self) -> String {
         let base = match self.base {
             Base::Link => "ll",
@@ -411,17 +412,19 @@ impl Value {
     }
 }
 
-/// Nanoseconds since 1970 for nft, which takes the number for seconds and multiplies it by 10^9 in 64 bits. All
-/// multiples of 2^9 are products of some number with 10^9 = 2^9 * 5^9, modulo 2^64: nft gets that number. Of others the
-/// lowest nine bits are lost.
+/// Formats a time in nanoseconds since the Unix epoch for nft.
+///
+/// nft treats the number as seconds and multiplies it by 10^9 in 64-bit arithmetic. Because 10^9 = 2^9 * 5^9, every
+/// multiple of 2^9 equals some number times 10^9 modulo 2^64, and that number is what is printed. Other values lose
+/// their lowest nine bits.
 pub(crate) fn time(ns: u64) -> String {
-    /// 5^9 times this is 1, modulo 2^64.
+    /// The multiplicative inverse of 5^9 modulo 2^64.
     const INVERSE: u64 = inverse(5u64.pow(9));
     let seconds = (ns >> 9).wrapping_mul(INVERSE) & (u64::MAX >> 9);
     seconds.to_string()
 }
 
-/// The inverse of an odd number modulo 2^64, by Newton's method: each step doubles the bits that are right.
+/// Computes the inverse of an odd number modulo 2^64 by Newton's method. Each step doubles the number of correct bits.
 const fn inverse(of: u64) -> u64 {
     let mut inverse = of;
     let mut step = 0;
@@ -441,7 +444,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     text
 }
 
-/// Milliseconds the way nft's scanner wants them: units in falling order, none of them zero.
+/// Formats milliseconds as nft's parser expects: units in descending order, omitting those that are zero.
 fn duration(ms: u128) -> String {
     let mut text = String::new();
     let mut rest = ms;

@@ -1,26 +1,27 @@
-//! User data that nft stores with tables, chains, sets and rules for its listings: comments, and how sets were
-//! declared. The kernel does not interpret it.
+//! User data that nft stores with tables, chains, sets and rules so that it can list them. It holds comments and set
+//! declarations, and the kernel does not interpret it.
 
 use nftnl::nftnl_sys::{self as sys, libc};
 
 use crate::{bytecode::NFT_META_TIME_NS, model::*};
 
-/// nft's numbers for expressions in `typeof` (enum expr_types in its expression.h).
+/// nft's IDs for expressions in `typeof` (enum expr_types in its expression.h).
 const EXPR_VERDICT: u32 = 1;
 const EXPR_PAYLOAD: u32 = 7;
 const EXPR_META: u32 = 9;
 const EXPR_CONCAT: u32 = 13;
 const EXPR_NUMGEN: u32 = 23;
-/// nft's numbers for byte orders (enum byteorder in its datatype.h).
+/// nft's IDs for byte orders (enum byteorder in its datatype.h).
 const ORDER_NONE: u32 = 0;
 const ORDER_HOST: u32 = 1;
 const ORDER_NETWORK: u32 = 2;
-/// nft's numbers of a header and a field of it (enum proto_desc_id, enum ether_hdr_fields in its proto.h).
+/// nft's IDs for the Ethernet header and one of its fields (enum proto_desc_id and enum ether_hdr_fields in its
+/// proto.h).
 const PROTO_ETHER: u32 = 17;
 const ETHER_DADDR: u32 = 1;
 
 impl Rule {
-    /// User data of the rule: its comment.
+    /// Encodes the rule's comment as user data.
     pub(crate) fn userdata(&self) -> Vec<u8> {
         let mut data = Vec::new();
         if let Some(comment) = &self.comment {
@@ -35,7 +36,7 @@ impl KeyType {
         matches!(self, Self::Time | Self::Device | Self::Mark | Self::Priority | Self::Slice { .. })
     }
 
-    /// The byte order of the key, as nft keeps it.
+    /// Returns the byte order that nft stores for the key.
     fn order(self) -> u32 {
         match self {
             Self::RawPair(..) | Self::Protocol | Self::ProtocolPort | Self::Ipv4Port | Self::Ipv6Port => {
@@ -46,10 +47,10 @@ impl KeyType {
         }
     }
 
-    /// The expression that the key is declared by, as nft keeps it.
+    /// Returns the key's `typeof` expression, encoded as nft stores it.
     fn declared_by(self) -> Option<Vec<u8>> {
         match self {
-            // Incremental, modulus, offset.
+            // The parameters are the type (incremental), modulus and offset.
             Self::Slice { of } => Some(expression_userdata(EXPR_NUMGEN, &numbers(&[0, of, 0]))),
             Self::Time => Some(expression_userdata(EXPR_META, &numbers(&[NFT_META_TIME_NS as u32]))),
             Self::Raw(raw) => Some(payload_userdata(raw)),
@@ -60,7 +61,7 @@ impl KeyType {
                 }
                 Some(expression_userdata(EXPR_CONCAT, &parts))
             }
-            // Keys of several types; the type number tells which.
+            // Concatenated keys. The type number identifies the component types.
             Self::ProtocolPort | Self::Ipv4Port | Self::Ipv6Port => {
                 Some(expression_userdata(EXPR_CONCAT, &[]))
             }
@@ -69,13 +70,14 @@ impl KeyType {
     }
 }
 
-/// A payload expression: no protocol, no field of it, base, offset and length in bits.
+/// Encodes a payload expression. The parameters are the protocol and field (both unset), the base, and the offset and
+/// length in bits.
 fn payload_userdata(raw: RawField) -> Vec<u8> {
     let base = raw.base.number() + 1;
     expression_userdata(EXPR_PAYLOAD, &numbers(&[0, 0, base, raw.offset * 8, raw.len * 8]))
 }
 
-/// An expression in user data: its kind and its parts.
+/// Encodes an expression's kind and parts as user data.
 fn expression_userdata(kind: u32, parts: &[u8]) -> Vec<u8> {
     const TYPEOF_EXPR: u32 = 0;
     const TYPEOF_DATA: u32 = 1;
@@ -85,7 +87,7 @@ fn expression_userdata(kind: u32, parts: &[u8]) -> Vec<u8> {
     data
 }
 
-/// Parameters by number.
+/// Encodes parameters as attributes, using each one's index as its type.
 fn numbers(parameters: &[u32]) -> Vec<u8> {
     let mut data = Vec::new();
     for (number, parameter) in (0..).zip(parameters) {
@@ -95,7 +97,7 @@ fn numbers(parameters: &[u32]) -> Vec<u8> {
 }
 
 impl Set {
-    /// User data of the set: byte order and expression of its key, and the comment.
+    /// Encodes the key's byte order and expression, and the set's comment, as user data.
     pub(crate) fn userdata(&self) -> Vec<u8> {
         let mut data = Vec::new();
         put_u32(&mut data, sys::NFTNL_UDATA_SET_KEYBYTEORDER, self.key.order());
@@ -114,7 +116,7 @@ impl Set {
                 DataType::Mac => expression_userdata(EXPR_PAYLOAD, &numbers(&[PROTO_ETHER, ETHER_DADDR])),
                 DataType::Mark => expression_userdata(EXPR_META, &numbers(&[libc::NFT_META_MARK as u32])),
             };
-            // With `type` in place of `typeof` nft stores no expression.
+            // nft stores no expression for sets declared with `type` instead of `typeof`.
             if self.key.is_typeof() {
                 put(&mut data, sys::NFTNL_UDATA_SET_DATA_TYPEOF, &expression);
             }
@@ -126,7 +128,7 @@ impl Set {
 }
 
 impl Chain {
-    /// User data of the chain: its comment.
+    /// Encodes the chain's comment as user data.
     pub(crate) fn userdata(&self) -> Vec<u8> {
         let mut data = Vec::new();
         put_text(&mut data, sys::NFTNL_UDATA_CHAIN_COMMENT, &self.comment);
@@ -135,7 +137,7 @@ impl Chain {
 }
 
 impl Table {
-    /// User data of the table: its comment.
+    /// Encodes the table's comment as user data.
     pub(crate) fn userdata(&self) -> Vec<u8> {
         let mut data = Vec::new();
         put_text(&mut data, sys::NFTNL_UDATA_TABLE_COMMENT, &self.comment);
@@ -143,8 +145,8 @@ impl Table {
     }
 }
 
-/// User data is a list of (type, length, value) with one byte each for type and length. libnftnl refuses
-/// values that are longer, and so does this by cutting: the comments that use it are ours and short.
+/// Appends a type-length-value entry, with one byte each for the type and length. libnftnl rejects longer values,
+/// whereas this truncates them, which is fine because the comments are our own and short.
 fn put(data: &mut Vec<u8>, kind: u32, value: &[u8]) {
     let value = &value[..value.len().min(255)];
     data.push(kind as u8);

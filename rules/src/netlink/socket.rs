@@ -1,7 +1,8 @@
-//! The netlink socket: transactions out, answers in.
+//! The netlink socket, which sends transactions and receives replies.
 //!
-//! nf_tables works while the request is being sent: when `send` returns, the answers (for a dump, their first part) are
-//! already in the receive buffer. So reads never wait: an empty buffer is the end of the answers.
+//! nf_tables processes a request synchronously. When `send` returns, the replies (or the first part of a dump) are
+//! already in the receive buffer. Reads therefore never block, and an empty buffer means that there are no more
+//! replies.
 
 use std::{
     io,
@@ -23,12 +24,12 @@ use super::{
     transaction::{Finished, Scratch},
 };
 
-/// Answers come in messages of at most 32 KiB.
+/// Size of the read buffer. Replies arrive in messages of at most 32 KiB.
 const RECEIVE_BYTES: usize = 64 * 1024;
-/// Refusals are 36 bytes each but take up several hundred in the socket; a batch has at most some hundred
-/// messages, and a dump is read as it comes.
+/// Size of the socket's receive buffer. An error reply is 36 bytes but occupies several hundred in the socket. A batch
+/// has at most a few hundred messages, and dumps are read incrementally.
 const RECEIVE_BUFFER: usize = 1024 * 1024;
-/// Maximum number of attempts at a transaction that the kernel asks to repeat.
+/// Maximum number of attempts for a transaction that the kernel wants retried.
 const ATTEMPTS: u32 = 5;
 
 pub(crate) struct Socket {
@@ -39,10 +40,10 @@ pub(crate) struct Socket {
     send_buffer: usize,
 }
 
-/// Result of a dump of the kernel's objects.
+/// Outcome of a dump of kernel objects.
 enum Dump {
     Whole,
-    /// A transaction was committed meanwhile: the objects do not fit together.
+    /// A transaction was committed during the dump, so the objects are inconsistent.
     Torn,
 }
 
@@ -58,18 +59,18 @@ impl Socket {
         };
         let failed = |option| move |errno| Error::SocketOption { option, errno };
         fcntl(this.fd(), FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map_err(failed("O_NONBLOCK"))?;
-        // libmnl leaves the socket open to programs that this process executes.
+        // libmnl does not set close-on-exec, so child processes would inherit the socket.
         fcntl(this.fd(), FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC)).map_err(failed("FD_CLOEXEC"))?;
-        // Refusals quote the refused message in full unless they are told not to.
+        // By default, error replies include a full copy of the rejected message.
         this.cap_acknowledgements().map_err(failed("NETLINK_CAP_ACK"))?;
         this.grow_send_buffer(256 * 1024)?;
-        // Without the privilege the transaction itself fails, with a better message.
+        // Ignore errors. Without the required privilege, the transaction itself fails with a better message.
         let _ = setsockopt(&this.fd(), sockopt::RcvBufForce, &RECEIVE_BUFFER);
         Ok(this)
     }
 
     fn fd(&self) -> BorrowedFd<'_> {
-        // SAFETY: the descriptor is open as long as the socket is, and the borrow ends before.
+        // SAFETY: the descriptor stays open for the lifetime of the socket, which outlives the borrow.
         unsafe { BorrowedFd::borrow_raw(self.socket.as_raw_fd()) }
     }
 
@@ -87,15 +88,15 @@ impl Socket {
         Errno::result(result).map(drop)
     }
 
-    /// Makes room for a transaction of that many bytes: it must leave in one piece.
+    /// Grows the send buffer to fit a transaction of `bytes` bytes, because it must be sent in a single call.
     fn grow_send_buffer(&mut self, bytes: usize) -> Result<(), Error> {
         if bytes <= self.send_buffer {
             return Ok(());
         }
-        // The kernel keeps 32 bytes to itself.
+        // The kernel reserves 32 bytes of the buffer.
         let wanted = (bytes + 4096).next_power_of_two();
         match setsockopt(&self.fd(), sockopt::SndBufForce, &wanted) {
-            // Without the privilege the transaction itself is refused, with a better message.
+            // Without the required privilege, the transaction itself fails with a better message.
             Ok(()) | Err(Errno::EPERM) => {
                 self.send_buffer = wanted;
                 Ok(())
@@ -104,21 +105,21 @@ impl Socket {
         }
     }
 
-    /// First sequence number of the next transaction.
+    /// Returns the first sequence number of the next transaction.
     pub(super) fn next_sequence(&mut self) -> u32 {
-        // Starts over long before it wraps, so that the numbers of one transaction only grow.
+        // Reset long before wrapping, so that sequence numbers always increase within a transaction.
         if self.sequence > u32::MAX / 2 {
             self.sequence = 0;
         }
         self.sequence + 1
     }
 
-    /// Sends a transaction and reads the kernel's answers.
+    /// Sends a transaction and reads the kernel's replies.
     pub(super) fn commit(&mut self, transaction: &Finished, what: &str) -> Result<(), Error> {
         let mut attempt = 1;
         loop {
             match self.commit_once(transaction, what) {
-                // The rulesets changed while the kernel checked the transaction; it asks for another attempt.
+                // The ruleset changed while the kernel was validating the transaction, so it must be retried.
                 Err(Error::Rejected { errno: Errno::EAGAIN | Errno::EINTR, .. }) if attempt < ATTEMPTS => {
                     attempt += 1;
                 }
@@ -160,8 +161,9 @@ impl Socket {
         }
     }
 
-    /// Asks for objects and hands each answer to `each` (a pointer to the whole message). With `NLM_F_DUMP`
-    /// among the flags there are many answers, else one. `Ok(false)` means that there is no such object.
+    /// Queries the kernel for objects and calls `each` with a pointer to each complete reply message. There are
+    /// multiple replies if `flags` includes `NLM_F_DUMP`, and otherwise one. Returns `Ok(false)` if the object does not
+    /// exist.
     pub(super) fn ask(
         &mut self,
         what: &str,
@@ -181,8 +183,8 @@ impl Socket {
         if readable { Ok(there) } else { Err(Error::Unreadable { what: what.into() }) }
     }
 
-    /// Asks another part of netfilter for a list, and hands the payload of each answer to `each`. `kind` has
-    /// the number of that part in its upper half.
+    /// Requests a dump from another netfilter subsystem and calls `each` with the payload of each reply. The upper byte
+    /// of `kind` is the subsystem ID.
     pub(super) fn dump(
         &mut self,
         what: &str,
@@ -195,7 +197,7 @@ impl Socket {
         self.answers(what, object, true, &mut |message| each(message.payload)).map(drop)
     }
 
-    /// Sends a command to the kernel; returns whether its object existed.
+    /// Sends a command to the kernel. Returns whether the object it refers to existed.
     pub(super) fn tell(
         &mut self,
         what: &str,
@@ -216,7 +218,7 @@ impl Socket {
             &kind.to_ne_bytes(),
             &flags.to_ne_bytes(),
             &self.sequence.to_ne_bytes(),
-            // To the kernel.
+            // Port ID 0 addresses the kernel.
             &[0; 4],
             payload,
         ]
@@ -224,7 +226,7 @@ impl Socket {
         self.send(&message, what)
     }
 
-    /// Reads the answers to the last request. `false` means that there is no such object.
+    /// Reads the replies to the last request. Returns `false` if the object does not exist.
     fn answers(
         &mut self,
         what: &str,
@@ -280,22 +282,22 @@ impl Socket {
     }
 }
 
-/// linux/netlink.h; libc does not have it for all targets.
+/// From linux/netlink.h. libc does not define it for all targets.
 const NLM_F_DUMP_INTR: u16 = 0x10;
 
-/// One received message.
+/// A received message.
 struct Message<'a> {
     kind: u16,
     flags: u16,
     sequence: u32,
-    /// The header, followed by the payload.
+    /// Pointer to the header, which is followed by the payload.
     start: *const libc::nlmsghdr,
     payload: &'a [u8],
 }
 
-/// Receives once and hands over the messages that came.
+/// Performs one read and calls `each` for every message received.
 fn receive(socket: &mnl::Socket, buffer: &mut [u32], mut each: impl FnMut(Message<'_>)) -> Result<(), Errno> {
-    // SAFETY: numbers may be looked at and written as the bytes they consist of.
+    // SAFETY: it is always valid to read and write integers as bytes.
     let (_, bytes, _) = unsafe { buffer.align_to_mut::<u8>() };
     let errno = |e: io::Error| Errno::from_raw(e.raw_os_error().unwrap_or(libc::EIO));
     let messages = loop {
@@ -321,7 +323,8 @@ fn receive(socket: &mnl::Socket, buffer: &mut [u32], mut each: impl FnMut(Messag
     Ok(())
 }
 
-/// The number that an NLMSG_ERROR or NLMSG_DONE begins with: zero is success, errors are negative.
+/// Parses the status code at the start of an NLMSG_ERROR or NLMSG_DONE payload. Zero means success, and errors are
+/// negative.
 fn error_in(payload: &[u8]) -> Option<Errno> {
     let number = payload.first_chunk().map_or(-libc::EBADMSG, |bytes| i32::from_ne_bytes(*bytes));
     (number < 0).then(|| Errno::from_raw(-number))

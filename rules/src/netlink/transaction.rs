@@ -1,4 +1,4 @@
-//! A transaction: many changes in one buffer, of which the kernel makes all or none.
+//! nf_tables transactions: batches of changes that the kernel applies atomically.
 
 use std::{ffi::c_char, ops::Range};
 
@@ -13,20 +13,20 @@ use super::{
 };
 use crate::model::*;
 
-/// Elements in one message: their list is one attribute, and an attribute has at most 64 KiB.
+/// Maximum number of elements per message. The element list is a single attribute, which is limited to 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 512;
 
-/// A transaction that is being written. Each message is kept with its sequence number, since the kernel
-/// reports each refusal under the number of the message that it refuses.
+/// A transaction under construction. Each message is recorded with its sequence number, because the kernel uses that
+/// number to report which message it rejected.
 pub(crate) struct Transaction {
     buffer: Vec<u8>,
     scratch: Scratch,
-    /// Object and description of message `first_sequence + n`.
+    /// Entry `n` holds the object kind and description of message `first_sequence + n`.
     steps: Vec<(Object, String)>,
-    /// Start of the last message in the buffer.
+    /// Offset of the last message in the buffer.
     last: usize,
     first_sequence: u32,
-    /// Number of sets that it makes; each gets an ID of its own from this.
+    /// Number of sets created so far. Used to give each set a unique ID.
     sets: u32,
 }
 
@@ -45,11 +45,11 @@ impl Transaction {
         this
     }
 
-    /// Makes the table anew, without its old contents.
+    /// Recreates the table, discarding its old contents.
     pub(crate) fn replace(&mut self, table: &Table) -> Result<(), Error> {
         let home = Home::from(table);
         let name = format!("table {home}");
-        // Added first, so that there is one to delete.
+        // Add the table first, so that deleting it cannot fail.
         self.table(home, &[], libc::NFT_MSG_NEWTABLE, libc::NLM_F_CREATE, format!("add {name}"))?;
         self.table(home, &[], libc::NFT_MSG_DELTABLE, 0, format!("delete {name}"))?;
         self.table(
@@ -59,7 +59,7 @@ impl Transaction {
             libc::NLM_F_CREATE,
             format!("add {name}"),
         )?;
-        // All chains before the first rule or map: these may refer to a later chain.
+        // Add all chains first, because rules and maps may refer to a later chain.
         for chain in &table.chains {
             self.chain(home, chain)?;
         }
@@ -75,7 +75,7 @@ impl Transaction {
         Ok(())
     }
 
-    /// Takes the table away.
+    /// Deletes the table.
     pub(crate) fn delete(&mut self, home: Home<'_>) -> Result<(), Error> {
         let what = format!("delete table {home}");
         self.table(home, &[], libc::NFT_MSG_DELTABLE, 0, what)
@@ -106,13 +106,13 @@ impl Transaction {
         )
     }
 
-    /// Takes a set away, with its elements.
+    /// Deletes a set and its elements.
     pub(crate) fn delete_set(&mut self, home: Home<'_>, set: &str) -> Result<(), Error> {
         let what = format!("delete set {home} {set}");
         self.message(Object::Set, what, libc::NFT_MSG_DELSET, home, 0, object::set_named(home, set))
     }
 
-    /// Takes a chain away, which must have no rules.
+    /// Deletes a chain, which must be empty.
     pub(crate) fn delete_chain(&mut self, home: Home<'_>, chain: &str) -> Result<(), Error> {
         let what = format!("delete chain {home} {chain}");
         self.message(Object::Chain, what, libc::NFT_MSG_DELCHAIN, home, 0, object::chain_named(home, chain))
@@ -147,7 +147,7 @@ impl Transaction {
         Ok(())
     }
 
-    /// Takes all rules out of a chain.
+    /// Removes all rules from a chain.
     pub(crate) fn flush_chain(&mut self, home: Home<'_>, chain: &str) -> Result<(), Error> {
         let what = format!("flush chain {home} {chain}");
         self.message(Object::Rules, what, libc::NFT_MSG_DELRULE, home, 0, object::rules_of(home, Some(chain)))
@@ -176,12 +176,12 @@ impl Transaction {
         self.add_elements(home, edit.key, &edit.set, &edit.into)
     }
 
-    /// Takes all elements out of a set. Unlike a deletion by key this does not fail for expired elements.
+    /// Removes all elements from a set. Unlike deleting by key, this does not fail for expired elements.
     pub(crate) fn flush_set(&mut self, home: Home<'_>, set: &str) -> Result<(), Error> {
         self.element_message(home, set, "flush", libc::NFT_MSG_DELSETELEM, 0, &[])
     }
 
-    /// Puts elements into a set; those that are there already stay as they are.
+    /// Adds elements to a set. Elements that already exist are left unchanged.
     pub(crate) fn add_elements(
         &mut self,
         home: Home<'_>,
@@ -192,7 +192,7 @@ impl Transaction {
         self.add_raw(home, set, &raw_elements(elements, key))
     }
 
-    /// The same for elements in the kernel's form.
+    /// Like `add_elements`, but for raw elements.
     pub(crate) fn add_raw(&mut self, home: Home<'_>, set: &str, raw: &[RawElement]) -> Result<(), Error> {
         for chunk in raw.chunks(ELEMENTS_PER_MESSAGE) {
             let (kind, flags) = (libc::NFT_MSG_NEWSETELEM, libc::NLM_F_CREATE);
@@ -201,7 +201,7 @@ impl Transaction {
         Ok(())
     }
 
-    /// Takes elements out of a set by their keys; the transaction fails if one is not there.
+    /// Removes elements from a set by key. The transaction fails if any of them does not exist.
     pub(crate) fn remove_elements(
         &mut self,
         home: Home<'_>,
@@ -214,7 +214,7 @@ impl Transaction {
         self.remove_raw(home, set, &raw)
     }
 
-    /// The same for elements in the kernel's form, which must have only their keys.
+    /// Like `remove_elements`, but for raw elements, which must contain only keys.
     pub(crate) fn remove_raw(&mut self, home: Home<'_>, set: &str, raw: &[RawElement]) -> Result<(), Error> {
         for chunk in raw.chunks(ELEMENTS_PER_MESSAGE) {
             let kind = libc::NFT_MSG_DELSETELEM;
@@ -241,10 +241,10 @@ impl Transaction {
         self.steps.len() <= 1
     }
 
-    /// Ends the transaction and makes it ready to be sent.
+    /// Finishes the transaction so that it can be sent.
     ///
-    /// Only the last change asks for an acknowledgement: one for each would overflow the receive buffer at
-    /// some 400 messages. Refusals come without being asked for.
+    /// Only the last change requests an acknowledgement, because acknowledging every change would overflow the receive
+    /// buffer at about 400 messages. Errors are always reported.
     pub(crate) fn finish(mut self) -> Finished {
         if self.steps.len() > 1 {
             set_flag(&mut self.buffer[self.last..], libc::NLM_F_ACK);
@@ -260,7 +260,7 @@ impl Transaction {
 
     fn frame(&mut self, what: &str, write: unsafe extern "C" fn(*mut c_char, u32) -> *mut libc::nlmsghdr) {
         let sequence = self.next_sequence();
-        // SAFETY: the scratch space has room for any message; these are two dozen bytes.
+        // SAFETY: the scratch buffer has room for any message, and this one is only about two dozen bytes.
         unsafe { write(self.scratch.start(), sequence) };
         self.keep(Object::Batch, what.into());
     }
@@ -290,19 +290,19 @@ impl Transaction {
 /// A transaction that is ready to be sent.
 pub(crate) struct Finished {
     pub buffer: Vec<u8>,
-    /// Sequence number of the change that is acknowledged when all went well.
+    /// Sequence number of the change that is acknowledged if the transaction succeeds.
     pub acknowledged: u32,
     first_sequence: u32,
     steps: Vec<(Object, String)>,
 }
 
 impl Finished {
-    /// Sequence numbers in use.
+    /// Returns the range of sequence numbers that the transaction uses.
     pub(crate) fn sequences(&self) -> Range<u32> {
         self.first_sequence..self.first_sequence.wrapping_add(self.steps.len() as u32)
     }
 
-    /// The error for a refusal of the message with that number.
+    /// Builds the error for the rejected message with the given sequence number.
     pub(crate) fn refused(&self, sequence: u32, errno: Errno) -> Error {
         let n = sequence.wrapping_sub(self.first_sequence) as usize;
         let (object, what) = self.steps.get(n).cloned().unwrap_or((Object::Batch, "commit".into()));
@@ -310,7 +310,7 @@ impl Finished {
     }
 }
 
-/// Room for one message, aligned for its header.
+/// A buffer for one message, aligned for its header.
 pub(crate) struct Scratch(Vec<u32>);
 
 impl Scratch {
@@ -322,7 +322,7 @@ impl Scratch {
         self.0.as_mut_ptr().cast()
     }
 
-    /// Begins a message about an nf_tables object; its contents go behind the returned header.
+    /// Starts an nf_tables message. The payload is written after the returned header.
     pub(crate) fn header(
         &mut self,
         kind: i32,
@@ -334,18 +334,18 @@ impl Scratch {
         unsafe { sys::nftnl_nlmsg_build_hdr(self.start(), kind as u16, family, flags as u16, sequence) }
     }
 
-    /// The message as it stands, padded to a multiple of four.
+    /// Returns the current message, padded to a multiple of four bytes.
     pub(crate) fn message(&self) -> &[u8] {
-        // A message begins with its own length.
+        // The first field of a message is its length.
         let words = (self.0[0] as usize).div_ceil(size_of::<u32>()).min(self.0.len());
         let words = &self.0[..words];
-        // SAFETY: numbers may be looked at as the bytes they consist of.
+        // SAFETY: it is always valid to read integers as bytes.
         unsafe { std::slice::from_raw_parts(words.as_ptr().cast(), size_of_val(words)) }
     }
 }
 
 fn set_flag(message: &mut [u8], flag: i32) {
-    // struct nlmsghdr: length 4, type 2, flags 2.
+    // struct nlmsghdr starts with the length (4 bytes), type (2 bytes) and flags (2 bytes).
     if let Some(bytes) = message.get_mut(6..8) {
         let flags = u16::from_ne_bytes([bytes[0], bytes[1]]) | flag as u16;
         bytes.copy_from_slice(&flags.to_ne_bytes());

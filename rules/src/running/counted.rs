@@ -1,4 +1,4 @@
-//! Numbers of accepted and relayed packets, by the counters in the rules.
+//! Reads the number of accepted and relayed packets from the rule counters.
 
 use std::collections::BTreeMap;
 
@@ -8,19 +8,20 @@ use crate::{
     wanted::{DELIVERED, RELAYS, SLICES, kind_and_service},
 };
 
-/// Packets for one service since its rules were installed.
+/// Packet counts for one service since its rules were installed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counted {
-    /// All packets for the shared addresses, those of other hosts included.
+    /// All packets addressed to the VIPs, including those handled by other hosts.
     pub all: u64,
     /// Packets that this host accepted, including segments of moved slices that conntrack drops afterwards.
     pub accepted: u64,
-    /// Packets that it relayed to the new owner of their slice.
+    /// Packets that this host relayed to the new owner of their slice.
     pub relayed: u64,
 }
 
 impl Netfilter {
-    /// Reads the counts by service; empty if there are no rules. The counters are read one after the other, while packets come.
+    /// Reads the packet counts of each service. The result is empty if no rules are installed. It is not an atomic
+    /// snapshot, because packets keep arriving while the counters are read.
     pub fn counted(&mut self) -> Result<BTreeMap<String, Counted>, Error> {
         let mut services: BTreeMap<String, Counted> = BTreeMap::new();
         let home = self.home(Family::Netdev);

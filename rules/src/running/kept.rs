@@ -1,5 +1,7 @@
-//! Reads the connections and clients that the rules remember, and adds those of other hosts: a slice from another host
-//! may have connections whose real servers the present slots do not tell.
+//! Reads the connections and persistent clients that the rules track, and imports those of other hosts.
+//!
+//! A slice taken over from another host may have connections whose real servers cannot be derived from the current
+//! slots.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,30 +16,32 @@ use crate::{
     },
 };
 
-/// A client that stays with a real server.
+/// A client that is pinned to a real server by persistence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeptClient {
-    /// Its address, or its network's.
+    /// Address of the client or of its subnet.
     pub client: IpAddr,
-    /// The number of the real server.
+    /// ID of the real server.
     pub server: u32,
-    /// Time until the client is forgotten.
+    /// Time until the entry expires.
     pub left: Duration,
 }
 
-/// Connections to real servers that the rules remember.
+/// Connections to real servers that the rules track.
 #[derive(Clone, Debug, Default)]
 pub struct Forwarded {
     /// Open connections.
     pub connections: Vec<KeptConnection>,
-    /// Connections that end, of which one direction may go on for long, and those that ended in the last minute.
+    /// Closing connections, which may stay half-open for a long time, and those that closed within the last minute.
     pub ending: Vec<KeptConnection>,
-    /// Fill level of the maps of an IP version, the fuller ones of both, in per cent; recently ended connections count.
+    /// Usage of the connection maps in percent, for whichever IP version is fuller. Includes recently closed
+    /// connections.
     pub full_percent: u64,
 }
 
 impl Netfilter {
-    /// TCP connections whose frames go to real servers without translation ([`Forwarding::Direct`](crate::Forwarding)).
+    /// Reads the TCP connections that are forwarded to real servers without NAT
+    /// ([`Forwarding::Direct`](crate::Forwarding)).
     pub fn forwarded(&mut self) -> Result<Forwarded, Error> {
         let home = self.home(Family::Netdev);
         let sets = read::sets(&mut self.socket, home)?;
@@ -58,7 +62,7 @@ impl Netfilter {
         Ok(found)
     }
 
-    /// The clients of a service that stay with their real servers.
+    /// Reads the persistent clients of a service.
     pub fn persistent(&mut self, forward: &Forward) -> Result<Vec<KeptClient>, Error> {
         let (mut clients, home) = (Vec::new(), self.home(family(forward)));
         let there = read::sets(&mut self.socket, home)?;
@@ -76,7 +80,7 @@ impl Netfilter {
         Ok(clients)
     }
 
-    /// Remembers connections of a service that other hosts know, except those that this one knows itself.
+    /// Imports a service's connections from other hosts, skipping those that this host already knows.
     pub fn keep_connections(&mut self, forward: &Forward, kept: &[KeptConnection]) -> Result<(), Error> {
         let maps = [INHERITED4, INHERITED6].map(str::to_owned);
         let element = |kept: &KeptConnection| {
@@ -89,7 +93,7 @@ impl Netfilter {
         self.keep(self.home(family(forward)), maps, kept.iter().filter_map(element))
     }
 
-    /// The same for clients that stay with their real servers.
+    /// Imports a service's persistent clients from other hosts, skipping those that this host already knows.
     pub fn keep_clients(&mut self, forward: &Forward, kept: &[KeptClient]) -> Result<(), Error> {
         let element = |kept: &KeptClient| {
             let timeout_ms = Some(kept.left.as_millis() as u64).filter(|ms| *ms > 0);
@@ -99,8 +103,8 @@ impl Netfilter {
         self.keep(self.home(family(forward)), forward.client_maps(), kept.iter().map(element))
     }
 
-    /// Adds elements to the map of their IP version. Existing elements are left out: they may have other data, which
-    /// would fail the transaction.
+    /// Adds each element to the map for its IP version. Existing keys are skipped, because they may have different
+    /// data, which would fail the transaction.
     fn keep(
         &mut self,
         home: Home<'_>,
@@ -124,7 +128,7 @@ fn family(forward: &Forward) -> Family {
     if forward.family() == Some(Family::Netdev) { Family::Netdev } else { Family::Inet }
 }
 
-/// An address, or the beginning of one.
+/// Decodes an address or an address prefix.
 fn address(key: &[u8]) -> Option<IpAddr> {
     let filled = |bytes: &mut [u8]| bytes[..key.len()].copy_from_slice(key);
     match key.len() {

@@ -1,7 +1,7 @@
-//! Changes while the rules are installed: slices, connections that live elsewhere, the lease.
+//! Updates to installed rules: slice states, connections on other hosts, and the lease.
 //!
-//! [`crate::wanted`] knows which elements differ and the meaning of the kernel's; [`crate::netlink`] writes and reads
-//! them. This is the one place that uses both.
+//! [`crate::wanted`] computes which elements differ and interprets those in the kernel, while [`crate::netlink`] writes
+//! and reads them. This is the only module that uses both.
 
 mod counted;
 mod kept;
@@ -22,29 +22,34 @@ use crate::{
     wanted::{self, Wanted},
 };
 
-/// Limit of changed elements in one transaction. Other programs wait for each transaction, and the kernel holds a page for each
-/// element if any program listens. But each transaction makes it examine the maps of all services, so there must be few.
+/// Maximum number of changed elements per transaction. Transactions must be small, because other processes wait for
+/// each one and the kernel allocates a page per element if any process is listening for changes. They must also be few,
+/// because each one makes the kernel examine the maps of all services.
 const AT_ONCE: usize = 16_384;
 
 impl Netfilter {
-    /// Changes the states of slices and the connections that live elsewhere, and renews the lease, all in one
-    /// transaction, with the chains that exist only at times. Only differences between `from` and `to` are touched. A
-    /// change of many thousand slices is several transactions, each for whole services.
+    /// Updates slice states and the connections on other hosts, renews the lease, and adds or removes temporary chains,
+    /// all in one transaction. Only the differences between `from` and `to` are touched. A change to many thousands of
+    /// slices is split into several transactions at service boundaries.
     ///
-    /// `from` must be the kernel's state: a slice that has another verdict than `from` says is not noticed, but a slice
-    /// or connection that is missing, or a table that is not there, fails the whole. Then the kernel is not as the
-    /// agent believes, and it should [`install`](Self::install). Both must have the same services: others need other
-    /// tables, and so an installation. All other differences need one too: they are ignored here. Without a lease in
-    /// `to` the running one is left alone; that of `from` does not matter. A lease in `to` is exactly what runs
-    /// afterwards, also if it ends earlier than the one before.
+    /// `from` must match the kernel's state. A slice whose verdict differs from `from` goes unnoticed, but a missing
+    /// slice, connection or table fails the whole update. The kernel is then out of sync with the agent, which should
+    /// call [`install`](Self::install).
     ///
-    /// Each look-up sees the whole transaction or nothing of it, but a packet makes several. A packet that was on its
-    /// way to the chain of [`SliceState::Heir`](crate::SliceState::Heir) may find a connection gone from
-    /// [`Wanted::elsewhere`] that went with that state. To be free of that, leave the connections until a later change:
-    /// nothing else looks at them. [`Wanted::just_moved`] does the same for a packet on its way to conntrack.
+    /// `from` and `to` must have the same services, because different services need different tables and therefore a
+    /// reinstall. All other differences also need a reinstall and are ignored here.
+    ///
+    /// The lease in `from` is ignored. If `to` has no lease, the running lease is left alone. Otherwise the lease in
+    /// `to` replaces it, even if it ends earlier.
+    ///
+    /// Each lookup sees either all or none of the transaction, but a packet performs several lookups. A packet already
+    /// on its way to the chain of [`SliceState::Heir`](crate::SliceState::Heir) may find that its connection was
+    /// removed from [`Wanted::elsewhere`] together with that state. To avoid this, remove the connections in a later
+    /// update, since nothing else uses them. [`Wanted::just_moved`] does the same for a packet on its way to conntrack.
     pub fn change(&mut self, from: &Wanted, to: &Wanted) -> Result<(), Error> {
         let edits = wanted::edits(from, to).map_err(|service| Error::OtherServices { service })?;
-        // Connections that live elsewhere do not count: however many, they change together with their slices.
+        // Connections on other hosts do not count towards the limit. However many there are, they must change together
+        // with their slices.
         let mut edits = edits.into_iter();
         let (mut transactions, mut open, mut elements) = (Vec::new(), edits.next().unwrap_or_default(), 0);
         for of_service in edits {
@@ -63,7 +68,7 @@ impl Netfilter {
         let last = transactions.len() - 1;
         transactions.iter().enumerate().try_for_each(|(n, edits)| {
             let programs = if n == last { programs.as_slice() } else { &[] };
-            // A chain comes with the first slice that needs it, and goes with the last.
+            // Add chains in the first transaction, before any slice needs them, and remove them in the last.
             let is_due = |edit: &ChainEdit| n == if matches!(edit, ChainEdit::Add(_)) { 0 } else { last };
             let due: Vec<_> =
                 chains.iter().filter(|edit| is_due(edit)).map(|edit| (inet, edit.clone())).collect();
@@ -71,7 +76,7 @@ impl Netfilter {
         })
     }
 
-    /// Whether the table with the mask is gone, or replaced by another; the quickest check of all.
+    /// Whether the table that contains the mask has been removed or replaced. This is the cheapest check available.
     pub fn are_gone(&mut self) -> Result<bool, Error> {
         let home = self.home(Family::Netdev);
         let comment = read::table_userdata(&mut self.socket, home)?;

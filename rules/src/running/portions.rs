@@ -1,7 +1,7 @@
 //! Installs large rulesets in several transactions.
 //!
-//! The kernel does not interrupt a transaction for other work, and holds a page for each of its elements if any program on the
-//! machine listens for changes.
+//! The kernel does not preempt a transaction for other work, and it allocates a page for each element if any process on
+//! the machine is listening for changes.
 
 use super::AT_ONCE;
 use crate::{
@@ -11,8 +11,8 @@ use crate::{
 };
 
 impl Netfilter {
-    /// Like [`install`](Self::install). Where none of our tables exists, and the maps of slices and of slots are large, these
-    /// are filled after the rules stand: a slice that is not in its map yet is dropped.
+    /// Like [`install`](Self::install), but if none of our tables exists and the slice and slot maps are large, the
+    /// maps are filled after the rules are installed. Packets are dropped until their slice is in its map.
     pub fn install_in_portions(&mut self, ruleset: &Ruleset) -> Result<(), Error> {
         let comes_later = |set: &Set| matches!(set.key, KeyType::Slice { .. });
         let sets = ruleset.tables.iter().flat_map(|table| &table.sets);
@@ -29,7 +29,7 @@ impl Netfilter {
             }
         }
         self.replace(&bare)?;
-        // The slices come last: accepted packets need all other maps.
+        // Fill the slice maps last, because accepted packets depend on all the other maps.
         maps.sort_by_key(|(_, [edit])| kind_and_service(&edit.set).0 == SLICES);
         let largest = sizes.max().unwrap_or(1);
         for portion in maps.chunks((AT_ONCE / largest).max(1)) {

@@ -1,4 +1,4 @@
-//! Reads how far delivery probes have come, and who sends packets to the wrong MAC address, from the kernel's sets.
+//! Reads from the kernel's sets how far delivery probes got, and which machines send packets to the wrong MAC address.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -8,17 +8,19 @@ use crate::{
     wanted::{MISDIRECTED, PROBED, PROBED_FOR, TRANSIT, Wanted},
 };
 
-/// Time since the last delivery probe of an IP version came to each place; `None` if none came within a minute.
+/// Time since a delivery probe of one IP version was last seen at each point, or `None` if none was seen within a
+/// minute.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Probed {
-    /// Arrival by the service device.
+    /// Time since a probe arrived on the service interface.
     pub device: Option<Duration>,
-    /// Arrival at the input rules of this host's firewall, while probes were [traced](crate::Probes::traced).
+    /// Time since a probe reached the input rules of this host's firewall. Only recorded while probes are
+    /// [traced](crate::Probes::traced).
     pub input: Option<Duration>,
 }
 
 impl Netfilter {
-    /// Reads the times for IPv4 and IPv6.
+    /// Reads the probe arrival times for IPv4 and IPv6.
     pub fn probed(&mut self) -> Result<[Probed; 2], Error> {
         let mut probed = [Probed::default(); 2];
         for (of, set) in probed.iter_mut().zip(PROBED) {
@@ -28,8 +30,8 @@ impl Netfilter {
         Ok(probed)
     }
 
-    /// Reads the MAC addresses of machines that have sent packets for a shared address to this host's own MAC address of late.
-    /// Hosts that relay are among them.
+    /// Reads the MAC addresses of machines that recently sent VIP traffic to this host's own MAC address. This includes
+    /// hosts that are relaying.
     pub fn misdirecting(&mut self) -> Result<Vec<MacAddr>, Error> {
         let home = self.home(Family::Netdev);
         let elements = read::elements(&mut self.socket, home, MISDIRECTED)?;

@@ -1,4 +1,4 @@
-//! Reads the states of the slices and the lease back from the kernel.
+//! Reads the slice states and the lease back from the kernel.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,21 +18,21 @@ use crate::{
 /// State of the slices and the lease in the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadBack {
-    /// States of all slices that are not foreign, by name of the service.
+    /// States of all slices that are not foreign, by service name.
     pub services: BTreeMap<String, BTreeMap<u32, SliceState>>,
-    /// Clients whose connections live on other hosts, as in [`Wanted::elsewhere`](crate::Wanted::elsewhere).
+    /// Clients whose connections are on other hosts, as in [`Wanted::elsewhere`](crate::Wanted::elsewhere).
     pub elsewhere: BTreeSet<(IpAddr, u16)>,
-    /// The hosts whose delivery probes pass.
+    /// The hosts whose delivery probes are let through.
     pub hosts: BTreeSet<MacAddr>,
-    /// Lease, with the time that is left by the kernel's own count, and the deadline by the wall clock.
+    /// The lease, with its remaining time according to the kernel and its wall-clock deadline.
     pub lease: Option<Lease>,
-    /// Token by which the rules know renewals.
+    /// The token that the rules use to recognise renewal frames.
     pub token: Option<Token>,
 }
 
 impl Netfilter {
-    /// Reads the state of each slice, the connections that live elsewhere, and the lease that is left; `None` if our
-    /// rules are not there.
+    /// Reads the state of each slice, the connections on other hosts, and the remaining lease. Returns `None` if our
+    /// rules are not installed.
     pub fn read_back(&mut self) -> Result<Option<ReadBack>, Error> {
         let home = self.home(Family::Netdev);
         let (found, moment) = self.steadily(|socket| read_back(socket, home))?;
@@ -62,12 +62,12 @@ fn read_back(socket: &mut Socket, home: Home<'_>) -> Result<Option<ReadBack>, Er
         }
     }
     let lease = renewal::left(&sets, &read::times(socket, home, LEASE)?);
-    // Only one comparison of that chain has eight bytes.
+    // The token is the only 8-byte comparison in that chain.
     let token = read::compared(socket, home, EGRESS)?.map(Token::new);
     Ok(Some(ReadBack { services, elsewhere, hosts, lease, token }))
 }
 
-/// The slices of one service, all that are not foreign.
+/// Reads all slices of a service that are not foreign.
 fn slices(
     socket: &mut Socket,
     home: Home<'_>,

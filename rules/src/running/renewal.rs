@@ -1,7 +1,7 @@
-//! Renewals of the lease: frames that add to its set while they pass the rules, and a check of the set afterwards.
+//! Renews the lease by sending frames that the rules add to the lease set, and then checking the set.
 //!
-//! A renewal neither waits for other users of nf_tables nor delays them: the frames and the read of the set take no
-//! lock of transactions. Where the frames fail, a transaction follows.
+//! A renewal neither waits for nor delays other users of nf_tables, because sending frames and reading the set do not
+//! take the transaction lock. If the frames have no effect, the renewal falls back to a transaction.
 
 use std::{
     collections::BTreeMap,
@@ -22,10 +22,10 @@ use crate::{
     },
 };
 
-/// Maximum number of reads of the set, each repeated after another program's transaction.
+/// Maximum number of attempts to read the set when transactions by other processes interrupt the read.
 const READ_ATTEMPTS: u32 = 10;
 
-/// Start times of the quanta in the set, with the milliseconds that each has left.
+/// Maps the start time of each quantum in the set to its remaining time in milliseconds.
 type Found = BTreeMap<u64, u64>;
 
 /// The part of [`Wanted`] that is needed to renew the lease.
@@ -41,8 +41,8 @@ pub struct Renewal {
     pub longest_lease: Duration,
     /// See [`Wanted::token`].
     pub token: Token,
-    /// Shared address to which the agent sends a packet with each renewal, so that this host's own programs may have a server
-    /// here that must not be two.
+    /// VIP to which the agent sends a packet with each renewal. This lets local processes reach a server on this host
+    /// that must never be active on two hosts.
     pub awake_at: Option<IpAddr>,
 }
 
@@ -56,9 +56,10 @@ impl From<&Wanted> for Renewal {
 }
 
 impl Netfilter {
-    /// Lets the kernel accept until the lease ends, and verifies that it does, and no longer; a lease of `None` ends it now.
+    /// Makes the kernel accept traffic until the lease ends and no longer, and verifies this. A lease of `None` ends
+    /// the current lease immediately.
     ///
-    /// Usually this is no transaction. The rules must be installed, with the same token.
+    /// This usually needs no transaction. The rules must already be installed with the same token.
     pub fn renew(&mut self, to: impl Into<Renewal>) -> Result<Renewed, Error> {
         let to = to.into();
         match self.extend(to.clone()) {
@@ -83,16 +84,17 @@ impl Netfilter {
         Ok(Renewed::ByCommit)
     }
 
-    /// Renews the lease by frames; returns whether it is in place. A second attempt in a row assumes no earlier elements.
+    /// Renews the lease by sending frames, and returns whether it took effect. A second consecutive attempt assumes
+    /// that no earlier elements exist.
     fn renew_by_packets(&mut self, to: &Renewal, lease: Lease) -> Result<bool, Error> {
         let quantum = Quantum::of(to.longest_lease);
         let all = quantum.all(lease);
         let stood = std::mem::take(&mut self.frames.stood);
         let new = all.clone().filter(|n| !stood.contains(n));
         let frames = new.map(|number| frame(to.token, quantum.start(number)));
-        // Elements after the new end can be removed only by a transaction.
+        // Elements beyond the new end of the lease can only be removed by a transaction.
         let sent = self.send_frames(&to.device, to.device_mac, frames)?;
-        // If others commit so often that the set cannot be read, a transaction makes sure.
+        // If other processes commit so often that the set cannot be read, fall back to a transaction.
         let found = uninterrupted(self.lease_elements())?;
         let mut expected = all.clone().filter(|n| stood.contains(n)).peekable();
         if let Some(found) = &found
@@ -108,12 +110,12 @@ impl Netfilter {
         Ok(stands)
     }
 
-    /// Ends the lease: the kernel accepts nothing from now on.
+    /// Ends the lease, so that the kernel immediately stops accepting traffic.
     pub fn drop_lease(&mut self) -> Result<(), Error> {
         self.edit("end the lease", &[(self.home(Family::Netdev), &[edit(None, Duration::ZERO)])], &[])
     }
 
-    /// Time for which the kernel goes on accepting, by its own count; `None` if it does not accept.
+    /// Returns how much longer the kernel will accept traffic by its own clock, or `None` if it is not accepting any.
     pub fn lease_left(&mut self) -> Result<Option<Duration>, Error> {
         let left = self.lease_elements()?.values().max().copied();
         Ok(left.map(Duration::from_millis))
@@ -138,10 +140,10 @@ fn now_unix() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// Whether the kernel accepts until the end of the lease, and not beyond.
+/// Whether the kernel will accept traffic until the end of the lease, and no longer.
 fn stand(quantum: Quantum, lease: Lease, found: &Found, now: Duration) -> bool {
     let all = quantum.all(lease);
-    // After the wall clock was set back, elements would expire before their time.
+    // If the wall clock has been set back, elements would expire too early.
     let long_enough = |number: u64, left_ms: u64| {
         now + Duration::from_millis(left_ms + 1) >= Duration::from_nanos(quantum.start(number + 1))
     };
@@ -152,7 +154,8 @@ fn stand(quantum: Quantum, lease: Lease, found: &Found, now: Duration) -> bool {
     there && !beyond
 }
 
-/// Rest of the lease in the kernel: the quanta that follow the first one without a gap. `None` if there is none.
+/// Returns the lease remaining in the kernel, which is the first contiguous run of quanta, or `None` if there is no
+/// lease.
 pub(super) fn left(sets: &[FoundSet], found: &Found) -> Option<Lease> {
     let longest = sets.iter().find(|set| set.name == LEASE)?.timeout?;
     let quantum = Quantum::of(Duration::from_millis(longest));

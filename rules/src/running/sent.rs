@@ -1,4 +1,4 @@
-//! Traffic to real servers, by the counters of the rules that forward it.
+//! Reads the traffic sent to real servers from the counters of the forwarding rules.
 
 use crate::{
     model::Family,
@@ -7,8 +7,8 @@ use crate::{
 };
 
 impl Netfilter {
-    /// Reads the traffic to the real servers of these services, by server number. The counters begin anew when the
-    /// rules of a service are installed anew.
+    /// Reads the traffic sent to each real server of these services, by server ID. The counters reset when a service's
+    /// rules are reinstalled.
     pub fn sent<'f>(&mut self, forwards: &'f [Forward]) -> Result<Vec<(&'f str, u32, Sent)>, Error> {
         let mut sent = Vec::new();
         for family in [Family::Netdev, Family::Inet] {

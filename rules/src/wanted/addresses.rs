@@ -1,10 +1,11 @@
-//! Services that take everything for some shared addresses: as `default` does for all, with no element for each port.
+//! Services that receive all traffic for some of the VIPs. Like `default`, which covers all VIPs, they need no per-port
+//! elements.
 
 use super::{Plan, Service, chain, fields::*, goto, rule};
 use crate::model::*;
 
 impl Service {
-    /// Whether it takes everything for its addresses, whatever the protocol and port.
+    /// Whether the service receives all traffic for its addresses, regardless of protocol and port.
     pub fn takes_all(&self) -> bool {
         self.ports.as_ref().is_some_and(Vec::is_empty)
     }
@@ -19,7 +20,7 @@ impl Plan<'_> {
         self.by_port().filter(|service| service.takes_all())
     }
 
-    /// Rules before the first look.
+    /// Returns the rules that run before the first lookup.
     pub(super) fn addresses_first(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         for service in self.whole_addresses() {

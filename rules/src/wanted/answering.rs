@@ -1,4 +1,5 @@
-//! The real servers behind the shared gateway by the ends from which they answer: these tell the service, and so the host.
+//! Classifies replies from the real servers behind the shared gateway. The source address and port of a reply determine
+//! its service, and therefore its host.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -12,12 +13,12 @@ use super::{
 use crate::model::*;
 
 pub(super) const ANSWERS: &str = "answers";
-/// Chain for ports from which servers of several services answer, and its maps.
+/// Chain and maps for reply ports that are shared by the real servers of several services.
 const BY_SERVER: &str = "answers_by_server";
 const ANSWERING4: &str = "answering4";
 const ANSWERING6: &str = "answering6";
 
-/// An end from which a real server answers.
+/// Builds the key for the address and port from which a real server replies.
 pub(super) fn end(address: IpAddr, port: u16) -> Key {
     match address {
         IpAddr::V4(address) => Key::Ipv4Port(address, port),
@@ -42,17 +43,18 @@ pub(super) fn answers_by_gateway(wanted: &Wanted, service: &Service) -> bool {
 }
 
 impl Plan<'_> {
-    /// The services whose servers answer by the gateway. Answers of `default` go by the destination alone.
+    /// Returns the services whose real servers reply through the gateway. Replies for `default` are classified by
+    /// destination alone.
     pub(super) fn answering(&self) -> impl Iterator<Item = &Service> {
         self.by_port().filter(|service| answers_by_gateway(self.wanted, service))
     }
 
-    /// The ends from which real servers answer, each with the chain of its service.
+    /// Returns the endpoints from which real servers reply, each with the chain of its service.
     fn answering_ends(&self) -> impl Iterator<Item = (IpAddr, Protocol, u16, Verdict)> {
         self.answering().flat_map(|service| {
             let to = Verdict::Goto(own(ANSWERS, service));
             let servers = self.wanted.forward_of(service).into_iter().flat_map(|forward| &forward.servers);
-            // Masqueraded servers answer this host's own address.
+            // Masqueraded servers reply to this host's own address.
             let seen = servers.filter_map(|server| match server.at {
                 ServerPlace::Address { address, port, masquerade: false } => Some((address, port)),
                 _ => None,
@@ -64,8 +66,8 @@ impl Plan<'_> {
         })
     }
 
-    /// Map from ports of real servers to the chain of their service. Where several services have the port, the server's
-    /// address tells.
+    /// Maps each real server port to the chain of its service. If several services share a port, the server's address
+    /// decides.
     pub(super) fn answering_ports(&self) -> BTreeMap<(Protocol, u16), Verdict> {
         let mut ports: BTreeMap<(Protocol, u16), Verdict> = BTreeMap::new();
         for (_, protocol, port, to) in self.answering_ends() {
@@ -77,12 +79,13 @@ impl Plan<'_> {
         ports
     }
 
-    /// Whether several services have servers that answer from the same port.
+    /// Whether the real servers of several services reply from the same port.
     fn shares_ports(&self) -> bool {
         self.answering_ports().values().any(|to| *to == Verdict::Goto(BY_SERVER.into()))
     }
 
-    /// Maps from real servers to the chain of their service, or to conntrack alone where a server answers for several.
+    /// Builds the maps from each real server to the chain of its service. If a server replies for several services,
+    /// conntrack alone decides.
     pub(super) fn answering_servers(&self) -> Vec<Set> {
         if !self.shares_ports() {
             return Vec::new();
@@ -115,7 +118,7 @@ impl Plan<'_> {
         self.versions().map(one).collect()
     }
 
-    /// Chain for answers from a port that servers of several services have.
+    /// Builds the chain for replies from a port that is shared by the real servers of several services.
     pub(super) fn by_server(&self) -> Option<Chain> {
         let one = |of: Version| {
             let (saddr, map) =
