@@ -1,4 +1,4 @@
-//! Devices and addresses, over rtnetlink.
+//! Manages network interfaces and addresses through rtnetlink.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -28,59 +28,59 @@ use super::rtnl::{self, attribute, errno, host_prefix, netlink_failure};
 use crate::config::instance::{names, whose};
 use crate::util::error::{Failure, Result};
 
-/// Lifetime without an end (RFC 4861, 4.6.2).
+/// The infinite address lifetime (RFC 4861, 4.6.2).
 const FOREVER: u32 = u32::MAX;
 
-/// Wait before a device that has left a group is removed.
+/// Delay between leaving a multicast group and removing the interface.
 const LEAVE: Duration = Duration::from_millis(50);
 
-/// The network devices of this host.
+/// Provides access to this host's network interfaces.
 pub struct Links {
     handle: Mutex<Handle>,
-    /// Held while the kernel makes a list: for each connection it makes one at a time, and refuses others (EBUSY).
+    /// Held during a netlink dump. The kernel allows one dump at a time per socket and rejects others with EBUSY.
     lists: tokio::sync::Mutex<()>,
-    /// Runtime of all requests about devices.
+    /// The runtime that runs all interface requests.
     pub runtime: runtime::Handle,
 }
 
-/// State of a network device.
+/// The state of a network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Device {
-    /// Index of the device, which survives a rename.
+    /// Interface index, which does not change when the interface is renamed.
     pub index: u32,
     pub name: String,
-    /// MAC address; none for a device without one.
+    /// MAC address, or `None` if the interface has none.
     pub mac: Option<MacAddr>,
-    /// Whether the device is set up (`ip link set up`).
+    /// Whether the interface is administratively up (`ip link set up`).
     pub up: bool,
     pub carrier: bool,
-    /// Whether the device takes part in ARP.
+    /// Whether ARP is enabled on the interface.
     pub arp: bool,
-    /// Largest packet, in bytes.
+    /// MTU in bytes.
     pub mtu: u32,
-    /// Kind of a virtual device.
+    /// Link type, for virtual interfaces.
     pub kind: Option<InfoKind>,
-    /// Bridge, bond or VRF to which the device belongs.
+    /// Index of the bridge, bond or VRF that the interface belongs to.
     pub master: Option<u32>,
-    /// Index of the device below.
+    /// Index of the parent interface.
     pub lower: Option<u32>,
-    /// Index of the device below, if this one is a macvlan.
+    /// Index of the parent interface, if this one is a macvlan.
     pub macvlan_on: Option<u32>,
-    /// XDP program attached to the device.
+    /// The XDP program attached to the interface, if any.
     pub xdp: Option<Attached>,
 }
 
-/// XDP program attached to a device.
+/// An XDP program attached to an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Attached {
-    /// Whether the program runs in the driver, before there is a socket buffer.
+    /// Whether the program runs in the driver, before a socket buffer is allocated.
     pub native: bool,
-    /// Id of the program in the kernel.
+    /// The kernel's ID for the program.
     pub program: u32,
 }
 
 impl Device {
-    /// Checks that clients can arrive on the device: it is up, has a MAC address and is no macvlan.
+    /// Converts this into a service interface. Fails unless it is up, has a MAC address and is not a macvlan.
     pub fn service(self) -> Result<ServiceDevice> {
         let Device { index, name, mac, carrier, mtu, macvlan_on, .. } = self;
         if !self.up {
@@ -100,19 +100,20 @@ impl Device {
     }
 }
 
-/// Device on which clients arrive.
+/// The interface on which client traffic arrives.
 #[derive(Clone, Debug)]
 pub struct ServiceDevice {
     pub index: u32,
-    /// Name of the device, which may change.
+    /// Interface name, which may change at runtime.
     pub name: String,
     pub mac: MacAddr,
     pub carrier: bool,
-    /// Largest packet, in bytes.
+    /// MTU in bytes.
     pub mtu: u32,
 }
 
-/// The kernel's notifications about devices and addresses. Some may be lost, so the reader must also check now and then.
+/// A stream of kernel notifications about interfaces and addresses. Notifications can be lost, so the reader must also
+/// poll periodically.
 pub struct Events(BoxStream<'static, NetlinkMessage<RouteNetlinkMessage>>);
 
 impl Events {
@@ -125,14 +126,15 @@ impl Events {
         Ok(Events(messages.map(|(message, _)| message).boxed()))
     }
 
-    /// Waits for a notification about devices with these indices or names; `false` if there will be no more.
+    /// Waits for a notification about an interface with one of these indices or names. Returns `false` if the stream
+    /// has ended.
     pub async fn news(&mut self, of: &[u32], named: &[&str]) -> bool {
         loop {
             let Some(message) = self.0.next().await else { return false };
             if !concerns(&message, of, named) {
                 continue;
             }
-            // One check covers the notifications that came meanwhile.
+            // Discard any other queued notifications, since one check covers them all.
             while let Some(Some(_)) = self.0.next().now_or_never() {}
             return true;
         }
@@ -151,8 +153,9 @@ fn concerns(message: &NetlinkMessage<RouteNetlinkMessage>, of: &[u32], named: &[
 }
 
 impl Links {
-    /// Starts a thread with a runtime of its own. The kernel executes a request about devices while it is sent, under a lock that
-    /// others may hold for seconds; the agent's loop must not wait for that.
+    /// Starts a dedicated thread and runtime for interface requests. The kernel handles each request synchronously
+    /// during the send, under a lock that others may hold for seconds, and the agent's event loop must not block on
+    /// that.
     pub fn open() -> Result<Self> {
         let own = crate::util::runtime::runtime()?;
         let runtime = own.handle().clone();
@@ -161,14 +164,14 @@ impl Links {
         Ok(Links { handle: rtnl::connect()?.into(), lists: Default::default(), runtime: runtime.clone() })
     }
 
-    /// Opens another connection to the kernel: one that has failed, or has lost an answer, stays broken.
+    /// Opens a new netlink connection. A connection that has failed or lost a reply never recovers.
     pub fn reconnect(&self) -> Result<()> {
         let _inside = self.runtime.enter();
         *self.handle.lock() = rtnl::connect()?;
         Ok(())
     }
 
-    /// Looks up the service device and checks that it can carry the shared one.
+    /// Looks up the service interface and checks that the macvlan can be created on it.
     pub async fn service_device(&self, name: &str) -> Result<ServiceDevice> {
         let Some(device) = self.by_name(name).await? else {
             let all: Vec<_> = self.all().await?.into_iter().map(|d| d.name).filter(|n| n != "lo").collect();
@@ -196,11 +199,11 @@ impl Links {
     }
 
     pub async fn by_name(&self, name: &str) -> Result<Option<Device>> {
-        // All are listed, because asking by name fails if there is none.
+        // List all interfaces, because a lookup by name returns an error if there is no match.
         Ok(self.all().await?.into_iter().find(|device| device.name == name))
     }
 
-    /// Returns the device below a macvlan of this name.
+    /// Returns the parent interface of the macvlan with this name.
     pub async fn below(&self, name: &str) -> Result<Option<Device>> {
         match self.by_name(name).await?.and_then(|device| device.macvlan_on) {
             Some(lower) => self.by_index(lower).await,
@@ -208,12 +211,12 @@ impl Links {
         }
     }
 
-    /// Fails if another device of this host holds a shared address.
+    /// Fails if a VIP is configured on another interface of this host.
     pub async fn refuse_foreign_holders(&self, vips: &[IpAddr]) -> Result<()> {
         self.foreign_holder(vips).await?.map_or(Ok(()), |what| Err(Failure::failed(what)))
     }
 
-    /// Describes in a sentence the other device of this host that holds a shared address.
+    /// Returns a description of the conflict if a VIP is configured on another interface of this host.
     pub async fn foreign_holder(&self, vips: &[IpAddr]) -> Result<Option<String>> {
         let ours = self.by_name(&names().shared).await?.map(|device| device.index);
         for message in self.addresses(None).await? {
@@ -238,7 +241,7 @@ impl Links {
         Ok(None)
     }
 
-    /// Returns the device that holds this address.
+    /// Returns the interface that has this address.
     pub async fn holder(&self, address: IpAddr) -> Result<Option<Device>> {
         let found = self.addresses(None).await?;
         match found.iter().find(|message| address_of(message) == Some(address)) {
@@ -247,13 +250,13 @@ impl Links {
         }
     }
 
-    /// Whether there is a device of this name.
+    /// Returns whether an interface with this name exists.
     pub async fn exists(&self, name: &str) -> Result<bool> {
         Ok(self.by_name(name).await?.is_some())
     }
 
-    /// Creates the shared device on top of the service device, down, or takes the one that exists. The second value tells whether
-    /// it is new.
+    /// Creates the macvlan on top of the service interface in the down state, or reuses the existing one. The returned
+    /// flag is `true` if it was newly created.
     pub async fn shared_device(
         &self,
         name: &str,
@@ -284,19 +287,19 @@ impl Links {
         Ok((made, true))
     }
 
-    /// Gives a device the MTU of the one below it, and lets it take part in ARP.
+    /// Sets an interface's MTU to match its parent's and enables ARP on it.
     pub async fn fit(&self, name: &str, index: u32, mtu: u32) -> Result<()> {
         let message = LinkUnspec::new_with_index(index).mtu(mtu).arp(true).build();
         let set = self.handle().link().set(message).execute().await;
         set.map_err(|e| netlink_failure(&format!("set the MTU of {name} to {mtu}"), &e, "check `ip link`"))
     }
 
-    /// Lets frames to this group address in, on this device and the ones below it: a network card accepts only groups that it was
-    /// given. Returns whether the address was missing.
+    /// Adds a multicast MAC address to this interface and its lower interfaces, because a NIC only accepts groups that
+    /// are in its filter. Returns whether the address was missing.
     pub async fn hear_group(&self, name: &str, index: u32, group: MacAddr) -> Result<bool> {
         let request = self.handle().neighbours().add_bridge(index, &group.0).flags(NeighbourFlags::Own);
         match request.execute().await {
-            // This request reports success as an error without a number.
+            // This request reports success as an error message with code 0.
             Err(rtnetlink::Error::NetlinkError(done)) if done.raw_code() == 0 => Ok(true),
             Err(error) if errno(&error) == Errno::EEXIST => Ok(false),
             other => other.map(|()| true).map_err(|e| {
@@ -309,20 +312,21 @@ impl Links {
         }
     }
 
-    /// Gives a device an XDP program, or none (-1), by flags of linux/if_link.h.
+    /// Attaches an XDP program to an interface, or detaches it if `program` is -1. `flags` are defined in
+    /// linux/if_link.h.
     pub async fn set_xdp(&self, index: u32, program: RawFd, flags: u32) -> std::result::Result<(), Errno> {
         let xdp = LinkAttribute::Xdp(vec![LinkXdp::Fd(program), LinkXdp::Flags(flags)]);
         let message = LinkUnspec::new_with_index(index).append_extra_attribute(xdp).build();
         self.handle().link().set(message).execute().await.map_err(|error| errno(&error))
     }
 
-    /// Returns the devices that have an XDP program.
+    /// Returns the interfaces that have an XDP program attached.
     pub async fn with_xdp(&self) -> Result<Vec<Device>> {
         Ok(self.all().await?.into_iter().filter(|device| device.xdp.is_some()).collect())
     }
 
-    /// Makes the shared addresses, and only them, the addresses of the device; returns a description of each change. The kernel
-    /// joins an IPv4 group among them for as long as the device has it.
+    /// Sets the interface's addresses to exactly `vips` and returns a description of each change. If one is an IPv4
+    /// multicast address, the kernel stays in that group for as long as the interface has the address.
     pub async fn set_addresses(&self, name: &str, index: u32, vips: &[IpAddr]) -> Result<Vec<String>> {
         let wanted: BTreeSet<IpAddr> = vips.iter().copied().collect();
         let mut there = BTreeSet::new();
@@ -330,7 +334,7 @@ impl Links {
         for message in self.addresses(Some(index)).await? {
             let Some(address) = address_of(&message) else { continue };
             let whole = message.header.prefix_len == host_prefix(&address);
-            // The kernel refuses an address that another machine was found to have.
+            // The kernel disables an address for which duplicate address detection has failed.
             let is_refused = message.header.flags.contains(AddressHeaderFlags::Dadfailed);
             if wanted.contains(&address) && whole && !is_refused {
                 there.insert(address);
@@ -346,16 +350,16 @@ impl Links {
         Ok(changed)
     }
 
-    /// Adds one address: without a broadcast address, without duplicate address detection (all hosts have
-    /// the same ones), and deprecated where IPv6 allows it, so that the host never chooses it as a source.
+    /// Adds an address with no broadcast address. Duplicate address detection is disabled because all hosts have the
+    /// same VIPs. IPv6 addresses are marked deprecated so that the host never chooses them as a source.
     pub async fn add_address(&self, name: &str, index: u32, address: IpAddr) -> Result<()> {
         let mut request = self.handle().address().add(index, address, host_prefix(&address));
         let message = request.message_mut();
         message.attributes.retain(|a| !matches!(a, AddressAttribute::Broadcast(_)));
         if address.is_multicast() {
-            // A group is never a source.
+            // A multicast address must never be used as a source.
             message.header.scope = AddressScope::Host;
-            // For a group the request lacks these attributes.
+            // The request builder omits these attributes for multicast addresses.
             message.attributes.push(AddressAttribute::Address(address));
             message.attributes.push(AddressAttribute::Local(address));
             message.attributes.push(AddressAttribute::Flags(AddressFlags::Mcautojoin));
@@ -380,7 +384,7 @@ impl Links {
         }
     }
 
-    /// Removes an address; returns whether the device had it.
+    /// Removes an address. Returns whether the interface had it.
     pub async fn remove_address(&self, name: &str, address: IpAddr) -> Result<bool> {
         let Some(device) = self.by_name(name).await? else { return Ok(false) };
         let held = self.addresses(Some(device.index)).await?;
@@ -390,7 +394,7 @@ impl Links {
         self.delete(name, address, message).await.map(|()| true)
     }
 
-    /// Removes an address of a list, unless it has gone since.
+    /// Deletes a previously listed address. Succeeds if it has been removed in the meantime.
     async fn delete(&self, name: &str, address: IpAddr, message: AddressMessage) -> Result<()> {
         match self.handle().address().del(message).execute().await {
             Err(e) if errno(&e) != Errno::EADDRNOTAVAIL => Err(netlink_failure(
@@ -427,7 +431,7 @@ impl Links {
         Ok(device.is_some_and(|device| device.kind == Some(InfoKind::Bridge)))
     }
 
-    /// Sends a request with exactly these flags, which the builders of `rtnetlink` do not allow, and waits for the outcome.
+    /// Sends a request with custom flags, which the `rtnetlink` builders do not support, and waits for the result.
     pub(super) async fn request(
         &self,
         request: RouteNetlinkMessage,
@@ -446,7 +450,7 @@ impl Links {
         Ok(())
     }
 
-    /// Lists every address of this host with its device.
+    /// Lists every address of this host with the name of its interface.
     pub async fn held_addresses(&self) -> Result<Vec<(IpAddr, String)>> {
         let links = self.all().await?;
         let name =
@@ -456,12 +460,12 @@ impl Links {
         Ok(held.collect())
     }
 
-    /// Returns the present connection to the kernel; [`Self::reconnect`] replaces it.
+    /// Returns the current netlink connection, which [`Self::reconnect`] may later replace.
     pub fn handle(&self) -> Handle {
         self.handle.lock().clone()
     }
 
-    /// Fails if a device of this name exists that onemac did not make.
+    /// Fails if an interface with this name exists and was not created by onemac.
     pub async fn refuse_foreign_device(&self, name: &str) -> Result<()> {
         match self.by_name(name).await? {
             Some(device) if device.kind != Some(InfoKind::MacVlan) => Err(failed!(
@@ -471,13 +475,13 @@ impl Links {
         }
     }
 
-    /// Returns the name of the device that another instance has made on this one.
+    /// Returns the name of the macvlan that another instance has created on this interface, if any.
     pub async fn other_instance(&self, index: u32) -> Result<Option<String>> {
         let is_it = |made: &Device| made.macvlan_on == Some(index) && names().is_others(&made.name);
         Ok(self.all().await?.into_iter().find(is_it).map(|made| made.name))
     }
 
-    /// Fails if another instance serves on this device.
+    /// Fails if another instance uses this interface.
     pub async fn refuse_other_instance(&self, on: &ServiceDevice) -> Result<()> {
         let Some(other) = self.other_instance(on.index).await? else { return Ok(()) };
         Err(failed!(
@@ -488,7 +492,7 @@ impl Links {
         ))
     }
 
-    /// Removes the shared device if onemac made it; returns whether it did.
+    /// Removes the macvlan if onemac created it. Returns whether it was removed.
     pub async fn remove(&self, name: &str) -> Result<bool> {
         let found = self.by_name(name).await?.filter(|device| device.kind == Some(InfoKind::MacVlan));
         let Some(Device { index, .. }) = found else { return Ok(false) };
@@ -499,8 +503,8 @@ impl Links {
         Ok(true)
     }
 
-    /// Removes the addresses for which the kernel has joined a group. The kernel does not leave these groups when the device
-    /// goes, and the number of groups that it joins is limited.
+    /// Removes the multicast addresses that made the kernel join a group. The kernel does not leave these groups when
+    /// the interface is removed, and the number of memberships is limited.
     async fn leave_groups(&self, index: u32) -> Result<()> {
         let mut left = false;
         for message in self.addresses(Some(index)).await? {
@@ -509,13 +513,13 @@ impl Links {
             }
         }
         if left {
-            // The kernel reports the leave to switches a moment later.
+            // The kernel sends the leave message to the switches after a short delay.
             tokio::time::sleep(LEAVE).await;
         }
         Ok(())
     }
 
-    /// Waits until the kernel makes no list for this connection; another may be asked for while the result lives.
+    /// Waits until no dump is running on this connection. The caller may start one while it holds the returned guard.
     pub(super) async fn alone(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.lists.lock().await
     }
@@ -536,7 +540,7 @@ impl Links {
     }
 }
 
-/// Lists all devices.
+/// Lists all interfaces.
 pub(super) async fn devices(handle: &Handle) -> Result<Vec<Device>> {
     let links = handle.link().get().execute().map_ok(|link| device(&link)).try_collect().await;
     links.map_err(|e| netlink_failure("list the interfaces", &e, "check `ip link`"))
@@ -576,7 +580,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_that_has_failed_is_replaced() {
+    async fn reconnect_replaces_failed_connection() {
         let links = Links::open().unwrap();
         let (connection, handle, _) = rtnetlink::new_connection().unwrap();
         drop(connection);

@@ -1,5 +1,8 @@
-//! One agent for each instance in a network namespace: two would fight over the same device and the same rules. One for each run
-//! directory, which several namespaces may share. And one at a time for what the instances of a host have in common.
+//! File locks that keep agents from conflicting with each other.
+//!
+//! Only one agent may run per instance and network namespace, because two would compete for the same interface and
+//! rules. Only one may use a run directory, which several namespaces may share. A third lock serialises changes to the
+//! state that all instances on a host share.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
@@ -11,14 +14,14 @@ use std::time::{Duration, Instant};
 use crate::config::instance::names;
 use crate::util::error::{Failure, Result};
 
-/// Directory of the locks. Only root can create anything in its parent, so no other user can create it first.
+/// Directory that holds the lock files. Only root can write to its parent, so no other user can create it first.
 const DIRECTORY: &str = "/run/onemac-lock";
 
-/// Time for which the lock of a killed agent may remain.
+/// How long to wait for a killed agent's lock to be released.
 const DYING: Duration = Duration::from_millis(500);
 
-/// Lock that an agent holds as long as it runs; the kernel releases it when the process ends, however it ends. There is a file
-/// for the instance in its network namespace, and one for the run directory.
+/// A lock that an agent holds while it runs. The kernel releases it when the process exits for any reason. There is one
+/// lock file for the instance in its network namespace and one for the run directory.
 pub struct Lock {
     #[expect(dead_code, reason = "held, not used")]
     file: File,
@@ -26,15 +29,15 @@ pub struct Lock {
 }
 
 impl Drop for Lock {
-    /// Removes the file, for a host may have had thousands of network namespaces. A process that has opened the file meanwhile
-    /// notices the removal.
+    /// Removes the lock file, since a host may go through thousands of network namespaces. A process that has already
+    /// opened the file detects the removal.
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
     }
 }
 
 impl Lock {
-    /// Takes the lock; fails if an agent has it.
+    /// Acquires the instance lock. Fails if another agent holds it.
     pub fn take() -> Result<Self> {
         let taken = "another onemac agent is running on this host (in this network namespace); stop it first, or \
              use --instance NAME to run a second agent on another interface (`onemac status` shows the \
@@ -42,13 +45,13 @@ impl Lock {
         Self::take_in(Path::new(DIRECTORY), &format!("netns-{}{}", namespace()?, names().suffix), taken)
     }
 
-    /// Takes the lock for a short change of what the instances of a host have in common.
+    /// Acquires the lock for a brief change to the state that all instances on a host share.
     pub fn take_common() -> Result<Self> {
         let taken = "another onemac agent on this host is changing settings that both use";
         Self::take_in(Path::new(DIRECTORY), &format!("common-{}", namespace()?), taken)
     }
 
-    /// Takes the lock of a run directory; fails if an agent uses it.
+    /// Acquires the lock for a run directory. Fails if another agent uses the directory.
     pub fn take_run_dir(run_dir: &Path) -> Result<Self> {
         let found = fs::metadata(run_dir).map_err(Failure::failed)?;
         let taken = "another onemac agent uses this run directory from another network namespace; choose a \
@@ -88,7 +91,7 @@ impl Lock {
                 Err(TryLockError::Error(e)) => return Err(cannot(e)),
             }
             let locked = file.metadata().map_err(cannot)?.ino();
-            // The last holder may have removed the file after it was opened here.
+            // The previous holder may have removed the file after we opened it.
             if fs::metadata(&path).is_ok_and(|there| there.ino() == locked) {
                 return Ok(Lock { file, path });
             }
@@ -96,12 +99,13 @@ impl Lock {
     }
 }
 
-/// Returns the path of a file that the instances of a host have in common.
+/// Returns the path of a file that is shared by all instances on a host.
 pub fn common_file(name: &str) -> Result<PathBuf> {
     Ok(Path::new(DIRECTORY).join(format!("{name}-{}.json", namespace()?)))
 }
 
-/// Returns the number of this thread's network namespace: a trial has another one than its process.
+/// Returns the inode number of this thread's network namespace. During a kernel feature test, it differs from the
+/// process's namespace.
 fn namespace() -> Result<u64> {
     Ok(fs::metadata("/proc/thread-self/ns/net").map_err(Failure::failed)?.ino())
 }
@@ -112,7 +116,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn is_held_by_one_and_refuses_a_directory_that_others_can_write_to() {
+    fn lock_is_exclusive_and_rejects_world_writable_directory() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path().join("locks");
         let held = Lock::take_in(&directory, "it", "another has it").unwrap();

@@ -1,9 +1,9 @@
-//! Membership in groups, as switches see it: the group of link mode `igmp`, and those to which neighbours send their
-//! solicitations for shared IPv6 addresses.
+//! Sends multicast membership reports for the group of link mode `igmp` and for the solicited-node groups of IPv6 VIPs.
 //!
-//! The kernel joins the groups, answers queriers, and goes on doing so without the agent. But the kernel does not report again
-//! when a cable was put into another port or when no querier asks, and a firewall that drops IGMP hides queriers from it. So the
-//! agent sends reports too, now and then: a switch that knows only one member would send to that one alone.
+//! The kernel joins these groups and responds to queriers, even without the agent. However, it does not report again
+//! when a cable is moved to another port or when there is no querier, and a firewall that drops IGMP hides queriers
+//! from it. The agent therefore also sends periodic reports. Otherwise a switch that knows of only one member would
+//! forward traffic to that host alone.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -16,16 +16,16 @@ use pnet::util::{checksum, ipv6_checksum};
 use super::link::ServiceDevice;
 use super::packet::PacketSocket;
 
-/// Interval of the reports. Switches forget a member after some four minutes; when another member leaves, those that ask all
-/// ports forget each member that does not answer within two seconds.
+/// Interval between reports. Switches expire a member after about four minutes. When another member leaves, switches
+/// that query all ports also drop any member that does not respond within two seconds.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// Index of the device of the last report, and the time; none while the device has no carrier.
+/// The interface index and time of the last report, or `None` while the interface has no carrier.
 #[derive(Default)]
 pub struct Membership(Option<(u32, Instant)>);
 
 impl Membership {
-    /// Reports this host as a member, if a report is due.
+    /// Sends this host's membership reports if they are due.
     pub fn report(&mut self, wanted: &Wanted, service: &ServiceDevice) {
         if !service.carrier {
             self.0 = None;
@@ -40,7 +40,7 @@ impl Membership {
             IpAddr::V4(vip) => Some(*vip),
             IpAddr::V6(_) => None,
         });
-        // RFC 3376, 4.2.13: a host without an address uses this source, and several hosts may.
+        // RFC 3376, 4.2.13 lets any number of hosts without an address use the unspecified source.
         let source = source.unwrap_or(Ipv4Addr::UNSPECIFIED);
         let group = joined_group(wanted.cluster_mac);
         let of_igmp = group.map(|group| frame(wanted.cluster_mac.0, service.mac.0, source, group));
@@ -54,7 +54,7 @@ impl Membership {
     }
 }
 
-/// Groups to which neighbours send their solicitations (RFC 4291, 2.7.1).
+/// Returns the solicited-node multicast groups of the IPv6 VIPs (RFC 4291, 2.7.1).
 fn asked_groups(vips: &[IpAddr]) -> BTreeSet<Ipv6Addr> {
     let group = |vip: &IpAddr| match vip {
         IpAddr::V6(vip) => Some(super::discovery::solicited_node(*vip)),
@@ -63,8 +63,8 @@ fn asked_groups(vips: &[IpAddr]) -> BTreeSet<Ipv6Addr> {
     vips.iter().filter_map(group).collect()
 }
 
-/// Builds a membership report of IGMP version 2, which routers and switches of version 3 understand too (RFC 2236, 2; RFC 2113
-/// for the option).
+/// Builds an IGMPv2 membership report (RFC 2236, 2) with the Router Alert option (RFC 2113). IGMPv3 routers and
+/// switches also understand it.
 fn frame(to: [u8; 6], from: [u8; 6], source: Ipv4Addr, group: Ipv4Addr) -> Vec<u8> {
     let mut ip = vec![0x46, 0xc0, 0, 32, 0, 0, 0x40, 0, 1, 2, 0, 0];
     ip.extend(source.octets());
@@ -78,12 +78,12 @@ fn frame(to: [u8; 6], from: [u8; 6], source: Ipv4Addr, group: Ipv4Addr) -> Vec<u
     [&to[..], &from, &[8, 0], &ip, &igmp].concat()
 }
 
-/// Builds a listener report of MLD version 2, as the kernel sends it from a device without a link-local address (RFC 3810, 5.2).
-/// A report of version 1 would silence the other hosts.
+/// Builds an MLDv2 listener report like the one the kernel sends from an interface without a link-local address (RFC
+/// 3810, 5.2). An MLDv1 report would suppress the other hosts' reports.
 fn listener_frame(from: [u8; 6], groups: &BTreeSet<Ipv6Addr>) -> Vec<u8> {
     const MLD_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x16);
     const EXCLUDE_NOBODY: [u8; 4] = [2, 0, 0, 0];
-    // Option with the router alert, and padding.
+    // Hop-by-hop header with the Router Alert option and padding.
     const HOP_BY_HOP: [u8; 8] = [58, 0, 5, 2, 0, 0, 1, 0];
     let mut mld = vec![143, 0, 0, 0, 0, 0, 0, groups.len() as u8];
     groups.iter().for_each(|group| mld.extend([&EXCLUDE_NOBODY[..], &group.octets()].concat()));
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn solicitations_are_asked_for_by_group() {
+    fn mld_report_lists_solicited_node_groups() {
         let vips = ["2001:db8::53", "2001:db8:1::53", "2001:db8::12:3456", "192.0.2.53"];
         let groups = asked_groups(&vips.map(|vip| vip.parse().unwrap()));
         let wanted = ["ff02::1:ff00:53", "ff02::1:ff12:3456"].map(|group| group.parse().unwrap());
@@ -111,11 +111,11 @@ mod tests {
     }
 
     #[test]
-    fn a_report_is_valid() {
+    fn igmp_report_has_valid_checksums() {
         let group = Ipv4Addr::new(239, 255, 2, 53);
         let frame = frame([1, 0, 0x5e, 0x7f, 2, 53], [2; 6], Ipv4Addr::new(192, 0, 2, 53), group);
         assert_eq!(frame.len(), 14 + 24 + 8);
-        // The sum over data with a right checksum is zero, if no word is left out.
+        // Checksumming data that includes a correct checksum yields zero, as long as no word is skipped.
         assert_eq!([checksum(&frame[14..38], usize::MAX), checksum(&frame[38..], usize::MAX)], [0, 0]);
     }
 }

@@ -1,8 +1,9 @@
-//! The kernel's side of a host: the shared device, its addresses, the rules, the settings.
+//! Manages a host's kernel state: the macvlan interface, its addresses, the nftables rules and the sysctls.
 //!
-//! The switch must never learn the cluster MAC, so the rules stand before the device comes up and are removed after it is gone.
-//! [`netfilter`] has a thread of its own for the rules; [`link`] makes the device, [`sysctl`] the settings; [`conflict`] asks on
-//! the wire whether another machine has the addresses. One function of `packet_path` creates all of this and repairs it.
+//! The switch must never learn the cluster MAC, so the rules are installed before the interface comes up and removed
+//! only after it is deleted. [`netfilter`] manages the rules on a dedicated thread, [`link`] creates the interface, and
+//! [`sysctl`] applies the settings. [`conflict`] probes the network for other machines that use the VIPs. A single
+//! function in `packet_path` both creates and repairs all of this.
 
 pub mod addresses;
 pub mod conflict;
@@ -60,7 +61,7 @@ use crate::config::instance::{has_others, names};
 use crate::observe::warnings::Warnings;
 use crate::util::error::{Failure, Result};
 
-/// Devices, rules and settings that an agent has made in the kernel.
+/// The interfaces, rules and sysctls that an agent has set up in the kernel.
 pub struct Kernel {
     pub links: Links,
     pub netfilter: Netfilter,
@@ -68,18 +69,18 @@ pub struct Kernel {
     gate: Gate,
     pub xdp: xdp::Front,
     path: tokio::sync::Mutex<PacketPath>,
-    /// Devices and addresses to which an inside device must have no connection.
+    /// The interfaces and addresses that an internal interface must not be connected to.
     outside: watch::Sender<inside::Outside>,
     reverse_path: ReversePath,
     pub way_back: WayBack,
-    /// Whether the service device does not take the IPv6 of a shared address.
+    /// Whether there is an IPv6 VIP but the service interface cannot use IPv6.
     lacks_ipv6: AtomicBool,
     pub warnings: Warnings,
-    /// MAC address of the machine that answered for a shared address with the cluster MAC when this agent started.
+    /// MAC address of the machine that responded for a VIP with the cluster MAC when this agent started.
     pub held_by: Option<[u8; 6]>,
 }
 
-/// Describes in a sentence the other device of this host, or the machine outside the cluster, that has a shared address.
+/// Returns a description of the conflict if another local interface or a machine outside the cluster has a VIP.
 pub async fn other_holder(links: &Links, wanted: &Wanted) -> Result<Option<String>> {
     match links.foreign_holder(&wanted.vips).await? {
         None => conflict::other_machine(wanted).await,
@@ -87,7 +88,8 @@ pub async fn other_holder(links: &Links, wanted: &Wanted) -> Result<Option<Strin
     }
 }
 
-/// Returns `wanted` with the addresses of the real servers' gateway as shared addresses, on the servers' device.
+/// Returns a copy of `wanted` for the real servers' network, with their interface and with the gateway addresses as
+/// VIPs.
 async fn servers_side(links: &Links, wanted: &Wanted, gateway: &Gateway) -> Result<Wanted> {
     let on = packet_path::servers_device(links, gateway).await?;
     let (vips, cluster_mac) = (gateway.addresses.clone(), gateway.mac);
@@ -95,10 +97,11 @@ async fn servers_side(links: &Links, wanted: &Wanted, gateway: &Gateway) -> Resu
 }
 
 impl Kernel {
-    /// Creates everything that `wanted` needs. With `take_over`, the slice states of an earlier run stay in force for the rest of
-    /// their lease; otherwise the kernel accepts nothing yet.
+    /// Creates everything that `wanted` requires. If `take_over` is set, the previous run's slice states remain in
+    /// effect for the rest of their lease. Otherwise the kernel accepts no traffic yet.
     ///
-    /// `hosts` are the hosts' own addresses. The queue reports later changes. After an error everything created is removed again.
+    /// `hosts` lists the hosts' own addresses. The returned channel reports the results of later changes. On error,
+    /// everything that was created is removed.
     pub async fn bring_up(
         wanted: Wanted,
         xdp: xdp::Mode,
@@ -110,8 +113,8 @@ impl Kernel {
         let links = Links::open()?;
         let named = wanted.device.clone();
         let service = links.service_device(&named).await;
-        // The service device was renamed while an earlier run served: the one below the shared device is still right. A named
-        // device that exists but is down is no reason to take another.
+        // If the service interface was renamed during a previous run, the macvlan's parent is still the right one. Do
+        // not fall back to it if the configured interface exists but is down.
         let service = match (service, links.below(&names().shared).await?) {
             (Err(_), Some(device)) if !links.exists(&named).await? => device.service(),
             (service, _) => service,
@@ -119,8 +122,8 @@ impl Kernel {
         let wanted = Wanted { device: service.name.clone(), device_mac: service.mac, ..wanted };
         links.refuse_foreign_device(&names().shared).await?;
         links.refuse_other_instance(&service).await?;
-        // A host that already has the addresses asked before it took them. Ending now would break its connections; the status
-        // reports a machine that has taken an address since.
+        // A host that already has the VIPs checked for conflicts before adding them, and exiting now would break its
+        // connections. A conflict that has appeared since then is reported in the status.
         let mut held_by = None;
         if !take_over || !links.exists(&names().shared).await? {
             links.refuse_foreign_holders(&wanted.vips).await?;
@@ -130,7 +133,7 @@ impl Kernel {
         if let Some(gateway) = &wanted.gateway
             && !links.exists(&names().gateway).await?
         {
-            // The same checks on the servers' side.
+            // Run the same checks on the real servers' network.
             links.refuse_foreign_holders(&gateway.addresses).await?;
             conflict::refuse_address_conflict(&servers_side(&links, &wanted, gateway).await?).await?;
         }
@@ -140,8 +143,8 @@ impl Kernel {
         let outside = inside::Outside { service: service.index, name: wanted.device.clone(), shared, hosts };
         let mut wanted = Wanted { inside: inside::devices(&outside).await?, ..wanted };
 
-        // The rules name the devices that the agent makes, so the devices come first, and stay down.
-        // Of two instances that start on one device at the same moment, the second must see the first.
+        // The rules refer to the agent's interfaces, so create those first and leave them down. The lock ensures that
+        // if two instances start on the same interface at once, the second sees the first.
         let common = lock::Lock::take_common();
         let gateway = renew_gateway(&links, &mut wanted).await?;
         let mac = shared_device_mac(wanted.cluster_mac);
@@ -154,7 +157,7 @@ impl Kernel {
         };
         drop(common);
         wanted.indexes = packet_path::indexes(&links, &service, &shared).await?;
-        // Releases up to 0.2.0 have no second fence.
+        // Releases up to 0.2.0 did not install the secondary fence.
         let follows_old_release =
             !new && links.ensure_fence(shared.index, mac, false).await == Ok(Fence::Missing);
         links.hold_legacy_routes(&wanted.vips).await?;
@@ -167,8 +170,8 @@ impl Kernel {
             Ok(installed) => installed,
             Err(error) => {
                 let _ = links.remove_legacy_routing(follows_old_release).await;
-                // Rules that did not read back as wanted are removed, unless an earlier run's device needs their mask: then that
-                // device is taken down.
+                // Remove the rules that failed verification. If an interface from a previous run still needs them to
+                // mask the cluster MAC, take that interface down instead.
                 if new {
                     let _ = links.remove(&names().gateway).await;
                     let _ = links.remove(&names().shared).await;
@@ -214,25 +217,25 @@ impl Kernel {
         }
     }
 
-    /// Replaces the shared addresses and the hosts' addresses, to which no inside device may lead.
+    /// Updates the VIPs and host addresses that an internal interface must not lead to.
     pub fn keep_apart_from(&self, shared: Vec<IpAddr>, hosts: Vec<IpAddr>) {
         self.outside.send_modify(|outside| (outside.shared, outside.hosts) = (shared, hosts));
     }
 
-    /// Changes the shared addresses and the services without an interruption. The rules cover an address for as long as the
-    /// device has it.
+    /// Changes the VIPs and services without interrupting traffic. The rules cover each address for as long as the
+    /// interface has it.
     pub async fn change(&self, before: &[IpAddr], wanted: Wanted, sources: &Sources) -> Result<()> {
         let mut path = self.path.lock().await;
         path.named = wanted.device.clone();
         let Wanted { device, device_mac, indexes, .. } = &path.wanted;
         let mut wanted =
             Wanted { device: device.clone(), device_mac: *device_mac, indexes: *indexes, ..wanted };
-        // If a step fails, the next check tries again with these rules.
+        // If a step fails, the next check retries with these rules.
         path.wanted = wanted.clone();
         let based = path.based.take();
         let gateway = renew_gateway(&self.links, &mut wanted).await?;
         path.wanted = wanted.clone();
-        // The loop waits for this, so rules are installed a second time only if addresses go.
+        // The event loop waits for this, so install the rules a second time only if addresses are being removed.
         let gone: Vec<IpAddr> = before.iter().copied().filter(|vip| !wanted.vips.contains(vip)).collect();
         let mut both = wanted.clone();
         both.vips.extend(&gone);
@@ -248,8 +251,8 @@ impl Kernel {
         Ok(())
     }
 
-    /// Whether this host certainly fails clients of that IP version, although other hosts' delivery probes arrive: these come
-    /// from neighbours and need no answer.
+    /// Returns whether this host is known to be unable to serve clients of the given IP version. Delivery probes do not
+    /// detect these failures, because they come from neighbours and need no reply.
     pub fn fails_clients(&self, version: IpVersion) -> bool {
         self.way_back.is_lost(version)
             || match version {
@@ -258,19 +261,19 @@ impl Kernel {
             }
     }
 
-    /// Service device as the last check found it.
+    /// Returns the service interface as of the last check.
     pub async fn service_device(&self) -> ServiceDevice {
         self.path.lock().await.service.clone()
     }
 
-    /// Describes in a sentence the other device of this host that has a shared address.
+    /// Returns a description of the conflict if another interface of this host has a VIP.
     pub async fn other_device(&self) -> Result<Option<String>> {
         let vips = self.path.lock().await.wanted.vips.clone();
         self.links.foreign_holder(&vips).await
     }
 
-    /// Announces on the wire that the shared addresses are at the cluster MAC, and to the real servers the place of their
-    /// gateway; not if another holder exists, which would lose its clients.
+    /// Sends gratuitous ARP and unsolicited neighbour advertisements for the VIPs and for the real servers' gateway.
+    /// This is skipped if something else has the address, because it would lose its clients.
     pub async fn announce(&self) -> Result<()> {
         let wanted = self.path.lock().await.wanted.clone();
         if self.links.foreign_holder(&wanted.vips).await?.is_some() {
@@ -288,22 +291,23 @@ impl Kernel {
         Ok(())
     }
 
-    /// Removes everything, the device before the rules; returns the failures.
+    /// Removes everything, deleting the interface before the rules. Returns any errors.
     pub async fn tear_down(&self) -> Vec<Failure> {
         let service = {
             let mut path = self.path.lock().await;
             path.ended = true;
             path.service.clone()
         };
-        // The program may have changed since the device was last checked.
+        // The XDP program may have changed since the interface was last checked.
         if let Ok(Some(device)) = self.links.by_index(service.index).await {
             xdp::detach(&self.links, &device).await;
         }
-        // Before the interface and its rules: a local route alone would make the host accept packets for the VIP.
+        // Remove the routes before the interface and its rules, because a local route alone would make the host accept
+        // packets for the VIP.
         let routes = self.links.set_routes(&BTreeSet::new()).await;
         let gateway = self.links.remove(&names().gateway).await;
         let device = gateway.and(self.links.remove(&names().shared).await).map(drop);
-        // The rules that mask the device must stand for as long as it exists.
+        // The rules that mask the cluster MAC must remain for as long as the interface exists.
         let rules = match &device {
             Ok(()) => self.netfilter.remove().await,
             Err(_) => Ok(()),
@@ -313,8 +317,8 @@ impl Kernel {
     }
 }
 
-/// Creates the device of the servers' gateway, or removes that of an earlier definition. A new one is down: the rules that mask
-/// it come first.
+/// Creates the real servers' gateway interface, or removes one left by a previous configuration. A new interface stays
+/// down until the rules that mask its MAC are installed.
 async fn renew_gateway(links: &Links, wanted: &mut Wanted) -> Result<Option<(ServiceDevice, Device)>> {
     match wanted.gateway {
         Some(_) => links.refuse_foreign_device(&names().gateway).await?,
@@ -323,17 +327,17 @@ async fn renew_gateway(links: &Links, wanted: &mut Wanted) -> Result<Option<(Ser
     packet_path::gateway_device(links, wanted).await
 }
 
-/// Things that [`clean`] found and removed.
+/// Describes what [`clean`] found and removed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Cleaned {
-    /// Whether the shared device was removed, with its addresses.
+    /// Whether the macvlan interface and its addresses were removed.
     pub device: bool,
     pub rules: bool,
-    /// Paths of the settings that have their former values again.
+    /// Paths of the sysctls that were restored to their previous values.
     pub settings: Vec<String>,
 }
 
-/// Removes everything that an agent left.
+/// Removes everything that an agent left behind.
 pub async fn clean(run_dir: &Path, warnings: &Warnings) -> Result<Cleaned> {
     let mut sysctls = sysctl::Changed::load(run_dir, warnings)?;
     let links = Links::open()?;

@@ -1,8 +1,8 @@
-//! The rules, and the thread that owns the netfilter socket.
+//! Manages the nftables rules from a thread that owns the netfilter socket.
 //!
-//! The thread remembers the rules that it last installed. If a change fails, or another program has changed our rules (`nft flush
-//! ruleset`), the thread installs everything anew. If that fails too, it fails closed: it takes the shared device down before it
-//! reports anything.
+//! The thread remembers the rules it last installed. If a change fails or another process modifies our rules (for
+//! example with `nft flush ruleset`), it reinstalls everything. If that also fails, it fails closed by taking the
+//! macvlan interface down before reporting anything.
 
 mod lease;
 mod thread_state;
@@ -29,7 +29,7 @@ use crate::config::instance;
 use crate::observe::warnings::Warnings;
 use crate::util::error::{Failure, Result};
 
-/// A handle on the thread. Dropping it ends the thread and leaves the rules.
+/// A handle to the netfilter thread. Dropping it stops the thread and leaves the rules in place.
 pub struct Netfilter {
     requests: mpsc::Sender<Request>,
     lease: Keeper,
@@ -38,87 +38,89 @@ pub struct Netfilter {
     foreign: Arc<AtomicBool>,
 }
 
-/// State that an earlier run has left in the kernel.
+/// State that a previous run left in the kernel.
 #[derive(Clone, Debug, Default)]
 pub struct Leftover {
-    /// Slice states, by service.
+    /// Slice states, keyed by service.
     pub services: BTreeMap<String, BTreeMap<u32, SliceState>>,
-    /// End of the lease; none if no lease runs.
+    /// Expiry time of the lease, or `None` if there is no active lease.
     pub lease_until: Option<Time>,
 }
 
-/// Result of a check of the rules.
+/// The result of checking the rules.
 #[derive(Clone, Debug)]
 pub struct RulesState {
-    /// Reason why the kernel does not hold the wanted rules; none if it does.
+    /// Why the desired rules are not installed, or `None` if they are.
     pub refused: Option<String>,
-    /// Repairs after changes by other programs.
+    /// Number of times the rules were repaired after other processes changed them.
     pub repairs: u64,
     /// Destinations of recent packets that only a router would have accepted.
     pub not_routed: Vec<IpAddr>,
 }
 
-/// How far delivery probes have come.
+/// How far delivery probes have travelled through the ruleset.
 #[derive(Clone, Copy, Debug)]
 pub struct Traces {
-    /// Of IPv4 and IPv6.
+    /// Probe counters for IPv4 and IPv6.
     pub probed: [Probed; 2],
-    /// Time for which probes have been traced to the input rules.
+    /// How long probes have been traced through to the input rules.
     pub traced_for: Duration,
 }
 
-/// Outcome of a change: whether the kernel has carried it out.
+/// Reports whether the kernel applied a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Committed {
     pub change: u64,
     pub ok: bool,
 }
 
-/// State that the thread shares with others.
+/// State shared between the netfilter thread and other threads.
 #[derive(Clone, Debug, Default)]
 pub struct Shared {
     pub gate: Gate,
     pub warnings: Warnings,
-    /// Notified when the rules begin or cease to stand, or were repaired.
+    /// Notified when the rules are installed, lost or repaired.
     pub turned: Arc<Notify>,
-    /// Whether another program has committed a change and a check is queued.
+    /// Whether a check is queued because another process committed a change.
     pub news: Arc<AtomicBool>,
-    /// Whether another program has committed a change since that was last read.
+    /// Whether another process has committed a change since this flag was last read.
     pub foreign: Arc<AtomicBool>,
-    /// Time until which the kernel's renewed lease certainly runs; 0 once that was read.
+    /// Time until which the renewed kernel lease is guaranteed to be valid. Reset to 0 when read.
     pub renewed: Arc<AtomicU64>,
 }
 
 enum Request {
     /// Set these slice states and report [`Committed`].
     Change { change: u64, services: Vec<Service>, elsewhere: BTreeSet<(IpAddr, u16)> },
-    /// Replace addresses and services; slice states stay.
+    /// Replace the addresses and services, keeping the slice states.
     Rebase { wanted: Box<Wanted>, sources: Sources, done: oneshot::Sender<bool> },
-    /// Replace the list of inside devices.
+    /// Replace the list of internal interfaces.
     Inside(BTreeSet<u32>),
     /// Replace the real servers of forwarded services.
     Forward(Vec<Forward>),
-    /// Let delivery probes from these MAC addresses pass too.
+    /// Also accept delivery probes from these MAC addresses.
     ProbesOf(BTreeSet<MacAddr>),
-    /// Read the counters of delivery probes; none if that fails. With `trace`, those of the input rules count from now on.
+    /// Read the delivery probe counters, replying with `None` on failure. If `trace` is set, also start counting probes
+    /// in the input rules.
     Probed { trace: bool, done: oneshot::Sender<Option<Traces>> },
-    /// Answer when all earlier requests are done.
+    /// Reply once all earlier requests have completed.
     Finish { done: oneshot::Sender<()> },
-    /// The lease was renewed, as [`Keeper::tell_once`] asked to be told.
+    /// The lease was renewed. Sent only when requested with [`Keeper::tell_once`].
     Renewed,
-    /// The lease could not be renewed; `installs` is the number of installations at that time.
+    /// The lease could not be renewed. `installs` is the installation count at the time of the failure.
     Repair { error: Error, installs: u64 },
-    /// Check whether the rules stand: requested by `done`, or after a commit of another program.
+    /// Check that the rules are intact, either on request (with `done`) or after a commit by another process.
     Check { done: Option<oneshot::Sender<RulesState>> },
-    /// Bring the shared device up, if the rules stand.
+    /// Bring the macvlan interface up if the rules are installed.
     Open { done: oneshot::Sender<std::result::Result<(), String>> },
-    /// Remove our tables and end.
+    /// Remove our tables and stop the thread.
     Remove { done: oneshot::Sender<std::result::Result<bool, Error>> },
 }
 
 impl Netfilter {
-    /// Installs the rules for `wanted` and starts the thread. With `take_over`, the slice states of an earlier run's rules stay,
-    /// and are returned. The XDP program follows the rules. The thread never waits for the reader of the queue.
+    /// Installs the rules for `wanted` and starts the thread. If `take_over` is set, the slice states from a previous
+    /// run are kept and returned. The XDP program is kept in sync with the rules. The thread never blocks on the
+    /// returned channel.
     pub async fn install(
         wanted: Wanted,
         take_over: bool,
@@ -147,8 +149,9 @@ impl Netfilter {
         Ok((Netfilter { requests, lease, turned, renewed, foreign }, leftover, commits))
     }
 
-    /// Gives the kernel exactly these slice states until `lease_until`; as heir of a slice it answers the clients of `elsewhere`
-    /// with silence. [`Committed`] reports the outcome.
+    /// Sets the kernel's slice states to exactly these, valid until `lease_until`. For slices that this host holds as a
+    /// successor, packets from the clients in `elsewhere` are silently dropped. The result is reported as
+    /// [`Committed`].
     pub fn change(
         &self,
         change: u64,
@@ -160,8 +163,8 @@ impl Netfilter {
         let _ = self.requests.send(Request::Change { change, services, elsewhere });
     }
 
-    /// Replaces the rules by those for other addresses and services. The lease stays, and so do the slice states of services that
-    /// remain.
+    /// Replaces the rules for a new set of addresses and services. The lease and the slice states of the remaining
+    /// services are kept.
     pub async fn rebase(&self, wanted: Wanted, sources: Sources) -> Result<()> {
         match self.ask(|done| Request::Rebase { wanted: Box::new(wanted), sources, done }).await? {
             true => Ok(()),
@@ -172,69 +175,69 @@ impl Netfilter {
         }
     }
 
-    /// Returns a function that replaces the list of inside devices, see [`Wanted::inside`]; it returns false when the thread has
-    /// ended.
+    /// Returns a function that replaces the list of internal interfaces (see [`Wanted::inside`]). The function returns
+    /// `false` once the thread has exited.
     pub fn insider(&self) -> impl Fn(BTreeSet<u32>) -> bool + Send + use<> {
         let requests = self.requests.clone();
         move |devices| requests.send(Request::Inside(devices)).is_ok()
     }
 
-    /// Returns a function that replaces the real servers, see [`Wanted::forwards`].
+    /// Returns a function that replaces the real servers (see [`Wanted::forwards`]).
     pub fn forwarder(&self) -> impl Fn(Vec<Forward>) + Send + use<> {
         let requests = self.requests.clone();
         move |forwards| drop(requests.send(Request::Forward(forwards)))
     }
 
-    /// Lets delivery probes from these MAC addresses pass too.
+    /// Adds MAC addresses from which delivery probes are accepted.
     pub fn take_probes_of(&self, hosts: BTreeSet<MacAddr>) {
         let _ = self.requests.send(Request::ProbesOf(hosts));
     }
 
-    /// Requests the counters of recent delivery probes; the answer comes from the thread. Probes are traced to the input rules for
-    /// as long as such requests come with `trace`.
+    /// Requests the counters of recent delivery probes from the thread. Probes are traced through to the input rules
+    /// for as long as requests keep arriving with `trace` set.
     pub fn probed(&self, trace: bool) -> oneshot::Receiver<Option<Traces>> {
         let (done, answer) = oneshot::channel();
         let _ = self.requests.send(Request::Probed { trace, done });
         answer
     }
 
-    /// Checks whether the rules stand, and repairs them if they do not.
+    /// Checks that the rules are intact and repairs them if not.
     pub async fn check(&self) -> Result<RulesState> {
         self.ask(|done| Request::Check { done: Some(done) }).await
     }
 
-    /// Brings the shared device up, unless the rules do not stand.
+    /// Brings the macvlan interface up, provided that the rules are installed.
     pub async fn open(&self) -> Result<()> {
         self.ask(|done| Request::Open { done }).await?.map_err(Failure::failed)
     }
 
-    /// Waits until the rules have begun or ceased to stand, or were repaired.
+    /// Waits until the rules are installed, lost or repaired.
     pub async fn turned(&self) {
         self.turned.notified().await;
     }
 
-    /// Whether another program has changed any rules of this host since the last call.
+    /// Returns whether another process has changed any rules on this host since the last call.
     pub fn others_have_changed(&self) -> bool {
         self.foreign.swap(false, Ordering::AcqRel)
     }
 
-    /// Waits until the kernel has carried out all earlier requests.
+    /// Waits until the kernel has applied all earlier requests.
     pub async fn finish(&self) {
         let _ = self.ask(|done| Request::Finish { done }).await;
     }
 
-    /// Lets the kernel accept until `lease_until`. [`Netfilter::renewed`] returns the outcome.
+    /// Extends the kernel's lease to `lease_until`. The result is available from [`Netfilter::renewed`].
     pub fn renew(&self, lease_until: Time) {
         self.lease.keep(Some(lease_until));
     }
 
-    /// Returns the time until which the kernel's lease certainly runs, if a renewal has succeeded since the last call. A renewal
-    /// wakes no task: the value is read when a decision is due.
+    /// Returns the time until which the kernel's lease is guaranteed to be valid, if a renewal has succeeded since the
+    /// last call. Renewals do not wake any task, so the caller polls this before making a decision.
     pub fn renewed(&self) -> Option<Time> {
         Some(Time(self.renewed.swap(0, Ordering::AcqRel))).filter(|until| *until > Time::default())
     }
 
-    /// Removes the rules and ends the thread.
+    /// Removes the rules and stops the thread.
     pub async fn remove(&self) -> Result<()> {
         self.ask(|done| Request::Remove { done }).await?.map(drop).map_err(Failure::failed)
     }
@@ -246,7 +249,7 @@ impl Netfilter {
     }
 }
 
-/// Removes the rules that a dead agent left; returns whether there were any.
+/// Removes the rules left behind by a dead agent. Returns whether there were any.
 pub async fn remove_left_over() -> Result<bool> {
     let removed = tokio::task::spawn_blocking(|| instance::rules()?.remove()).await;
     removed.map_err(|_| thread_gone())?.map_err(Failure::failed)

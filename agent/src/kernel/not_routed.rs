@@ -7,13 +7,14 @@ use crate::observe::warnings::Warnings;
 
 const KEY: &str = "router off";
 
-/// Raises or clears the warning. `destinations` are those of the packets that the rules have recently dropped.
+/// Raises or clears the warning. `destinations` lists the destination addresses of packets that the rules recently
+/// dropped.
 pub(super) fn judge(destinations: &[IpAddr], own: &[HostAddress], service: u32, warnings: &Warnings) {
     // A packet for a neighbour comes from a stale ARP entry, for example that of a former VIP.
     let is_neighbour = |to: &IpAddr| own.iter().any(|it| it.interface == service && it.address.contains(to));
     let is_link_local = |to: &IpAddr| matches!(to, IpAddr::V6(to) if to.is_unicast_link_local());
     let is_routed = |to: &IpAddr| !to.is_multicast() && !is_link_local(to) && !is_neighbour(to);
-    // The text names no address, so that changing destinations do not cause one event each.
+    // The message omits the addresses, so that each new destination does not cause a new event.
     let what =
         "packets for other networks arrive at the cluster MAC and are dropped, because `router` is off";
     let advice = "if clients use a VIP as their gateway, set `router: true` in the config file and enable IP forwarding on \

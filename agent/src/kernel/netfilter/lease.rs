@@ -1,7 +1,7 @@
-//! The thread that extends and ends the kernel's lease as the core decides.
+//! The thread that renews and revokes the kernel's lease as directed by the core.
 //!
-//! It waits for no other work on the rules, however large: a renewal sends some frames and reads one small set. Only this thread
-//! changes that set, apart from installations, which make the tables anew.
+//! It never waits for other ruleset changes, however large, because a renewal only sends a few frames and reads one
+//! small set. No other thread modifies that set, except during a full installation, which recreates the tables.
 
 use std::io;
 use std::net::IpAddr;
@@ -21,43 +21,43 @@ use super::{Request, Shared};
 use crate::util::clock;
 use crate::util::priority;
 
-/// Key of the warning about renewals of the lease.
+/// Key of the warning about lease renewals.
 const RENEWAL: &str = "renewal";
-/// Renewals by transaction in a row after which the agent warns.
+/// Number of consecutive renewals that need a transaction before the agent warns.
 const COMMITS: u32 = 10;
 
-/// Port whose servers throw everything away (RFC 863).
+/// Port of the Discard protocol (RFC 863).
 const DISCARD: u16 = 9;
 
-/// A handle on the thread; clones are the same.
+/// A handle to the lease thread. Clones refer to the same thread.
 #[derive(Clone)]
 pub(super) struct Keeper {
     terms: Arc<Mutex<Terms>>,
     calls: mpsc::Sender<Call>,
 }
 
-/// Orders for the thread.
+/// The desired lease state, shared with the thread.
 #[derive(Default)]
 struct Terms {
-    /// Time until which the kernel may accept, by the latest decision of the core.
+    /// Time until which the kernel may accept traffic, according to the core's latest decision.
     until: Option<Time>,
-    /// Way to renew the lease of the present rules; none while they do not stand.
+    /// How to renew the lease for the current rules, or `None` while they are not installed.
     renewal: Option<Renewal>,
-    /// Installations of the rules so far.
+    /// Number of times the rules have been installed.
     installs: u64,
-    /// Whether the thread that owns the rules waits for the next renewal.
+    /// Whether the netfilter thread is waiting for the next renewal.
     awaited: bool,
 }
 
 pub(super) enum Call {
-    /// The terms have changed.
+    /// The desired lease state has changed.
     Look,
-    /// Answer when the kernel has the wanted lease.
+    /// Reply once the kernel has the desired lease.
     Settle(mpsc::Sender<Result<(), Error>>),
 }
 
 impl Keeper {
-    /// Starts the thread for rules that stand and accept until `until`.
+    /// Starts the thread. The rules must already be installed, with a lease that lasts until `until`.
     pub(super) fn start(
         wanted: &Wanted,
         until: Option<Time>,
@@ -87,14 +87,14 @@ impl Keeper {
         Ok(Keeper { terms, calls })
     }
 
-    /// Lets the kernel accept until this time and no longer; without a time it accepts nothing from now on.
+    /// Sets the time until which the kernel accepts traffic. `None` revokes the lease immediately.
     pub(super) fn keep(&self, until: Option<Time>) {
         if std::mem::replace(&mut self.terms.lock().until, until) != until {
             let _ = self.calls.send(Call::Look);
         }
     }
 
-    /// Notes that the rules were installed anew for `wanted`; none: they do not stand.
+    /// Records that the rules were reinstalled for `wanted`, or that the installation failed if it is `None`.
     pub(super) fn installed(&self, wanted: Option<&Wanted>) {
         let mut terms = self.terms.lock();
         (terms.renewal, terms.installs) = (wanted.map(Renewal::from), terms.installs + 1);
@@ -108,34 +108,34 @@ impl Keeper {
         self.terms.lock().installs
     }
 
-    /// Asks for [`Request::Renewed`] after the next renewal.
+    /// Requests a [`Request::Renewed`] notification after the next renewal.
     pub(super) fn tell_once(&self) {
         self.terms.lock().awaited = true;
     }
 
-    /// Waits until the kernel has the wanted lease.
+    /// Blocks until the kernel has the desired lease.
     pub(super) fn settle(&self) -> Result<(), Error> {
         let (done, answer) = mpsc::channel();
         let _ = self.calls.send(Call::Settle(done));
-        // A thread that has ended renews nothing either.
+        // If the thread has exited, it cannot renew the lease either.
         answer.recv().unwrap_or(Ok(()))
     }
 
-    /// Returns the rest of the wanted lease, by both clocks.
+    /// Returns the remainder of the desired lease, as both a timeout and a wall-clock deadline.
     pub(super) fn lease(&self) -> Option<Lease> {
         left_until(self.terms.lock().until?)
     }
 }
 
-/// State of the thread.
+/// State of the lease thread.
 struct LeaseThread {
     rules: Rules,
     terms: Arc<Mutex<Terms>>,
     shared: Shared,
     requests: mpsc::Sender<Request>,
-    /// Whether the kernel may have a lease.
+    /// Whether the kernel may currently have a lease.
     stands: bool,
-    /// Renewals in a row that were transactions.
+    /// Number of consecutive renewals that needed a transaction.
     commits: u32,
     /// Wall clock minus monotonic clock at the last renewal, in nanoseconds.
     clock_offset: i128,
@@ -159,7 +159,7 @@ impl LeaseThread {
         }
     }
 
-    /// Gives the kernel the wanted lease.
+    /// Applies the desired lease to the kernel.
     fn look(&mut self) -> Result<(), Error> {
         let (until, renewal, installs) = {
             let terms = self.terms.lock();
@@ -167,7 +167,8 @@ impl LeaseThread {
         };
         self.notice_clock_steps();
         let Some(renewal) = renewal else {
-            // The shared device is down. The rules come first: a renewed lease would keep wrong rules accepting.
+            // The macvlan interface is down. Fix the rules first, because renewing the lease would let incorrect rules
+            // keep accepting traffic.
             ask_for_check(&self.requests, &self.shared.news);
             return Ok(());
         };
@@ -184,7 +185,7 @@ impl LeaseThread {
                 self.shared.renewed.store((until - lease.early(longest)).0, Ordering::Release);
                 self.tell_how(renewed, &renewal.device);
                 if let Some(vip) = renewal.awake_at {
-                    // Without it, own programs ask other hosts.
+                    // Without this packet, local clients are sent to other hosts.
                     let _ = say_awake(vip);
                 }
                 if std::mem::take(&mut self.terms.lock().awaited) {
@@ -192,7 +193,7 @@ impl LeaseThread {
                 }
                 Ok(())
             }
-            // While the device is down no packet comes in, and the rules have not changed.
+            // No repair is needed. The rules are unchanged, and no packets arrive while the interface is down.
             Err(error @ Error::DeviceDown { .. }) => {
                 let advice = "this host serves no clients until the interface is up";
                 self.shared.warnings.raise(RENEWAL, error.to_string(), advice);
@@ -210,7 +211,8 @@ impl LeaseThread {
         }
     }
 
-    /// Warns after many renewals by transaction. One now and then is normal: the wall clock was set, or a lease was cut short.
+    /// Warns if many consecutive renewals needed a transaction. An occasional one is normal, for example when the wall
+    /// clock is set or a lease is shortened.
     fn tell_how(&mut self, renewed: Renewed, device: &str) {
         self.commits = if renewed == Renewed::ByCommit { self.commits + 1 } else { 0 };
         if self.commits < COMMITS {
@@ -225,8 +227,8 @@ impl LeaseThread {
         self.shared.warnings.raise(RENEWAL, what, advice);
     }
 
-    /// Logs steps of the wall clock. A step forward ends a lease early, until this renewal; after a step back the
-    /// kernel's own count ends it.
+    /// Logs wall clock steps. A forward step expires the lease early, until this renewal. After a backward step, the
+    /// kernel's own timeout still expires it.
     fn notice_clock_steps(&mut self) {
         let offset = clock_offset();
         let step_ms = (offset - self.clock_offset) / 1_000_000;
@@ -237,19 +239,20 @@ impl LeaseThread {
     }
 }
 
-/// Tells the rules for own programs that the agent lives, by the priority of a packet that stays on this host.
+/// Signals to the rules for local clients that the agent is alive, by sending a host-local packet with a special
+/// priority.
 fn say_awake(vip: IpAddr) -> io::Result<()> {
     let socket = crate::kernel::addresses::socket_for(vip)?;
     setsockopt(&socket, sockopt::Priority, &HERE.cast_signed())?;
     socket.send_to(&[], (vip, DISCARD)).map(drop)
 }
 
-/// Returns the rest of a lease, by both clocks; none if it is over.
+/// Returns the remainder of a lease as both a timeout and a wall-clock deadline, or `None` if it has expired.
 pub(super) fn left_until(until: Time) -> Option<Lease> {
-    // In this order: a pause between the two makes the lease shorter.
+    // Read the clocks in this order, so that a delay between the two reads can only shorten the lease.
     let unix_ns = clock::unix_ns();
     let left = until.since(clock::now());
-    // The kernel counts whole milliseconds; rounding down is on the safe side.
+    // The kernel uses whole milliseconds, so round down to be safe.
     let timeout = Duration::from_millis(left.as_millis() as u64);
     let deadline_unix_ns = unix_ns.saturating_add(left.as_nanos() as u64);
     (!timeout.is_zero()).then_some(Lease { timeout, deadline_unix_ns })

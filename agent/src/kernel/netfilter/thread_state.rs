@@ -1,4 +1,4 @@
-//! The thread itself: its view of the kernel's rules, and how it carries out requests.
+//! The netfilter thread's record of the installed rules, and its request handling.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -23,26 +23,26 @@ use crate::util::clock;
 use crate::util::priority;
 use crate::util::random;
 
-/// Key of the warning about packets that come to this host's own MAC address.
+/// Key of the warning about VIP packets addressed to this host's own MAC address.
 const MISDIRECTED: &str = "misdirected";
 
-/// Time without a request after which delivery probes are traced no more.
+/// Tracing of delivery probes stops if it has not been requested for this long.
 const TRACED: Duration = Duration::from_secs(1);
-/// Number of slices of all services together above which changes take so long that the thread gives its real-time priority up.
+/// Total slice count across all services above which changes take so long that the thread drops its real-time priority.
 const MANY_SLICES: usize = 16_384;
 
-/// State of the thread.
+/// State of the netfilter thread.
 pub(super) struct State {
     rules: Rules,
     wanted: Wanted,
-    /// Part of [`Wanted::elsewhere`] that stays after the next renewal of the lease. Packets that the kernel is already treating
-    /// as an heir's must still find the rest.
+    /// The subset of [`Wanted::elsewhere`] to keep after the next lease renewal. The other entries must remain until
+    /// then, for packets that the kernel is already processing in the successor state.
     stays: Option<BTreeSet<(IpAddr, u16)>>,
-    /// Time since which delivery probes are traced, and of the last request for that.
+    /// When tracing of delivery probes started, and when it was last requested.
     traced: Option<(Time, Time)>,
     pub(super) lease: Keeper,
     pub(super) watch: Option<Watch>,
-    /// Reason why the kernel has refused the wanted rules; it holds others.
+    /// Why the kernel rejected the desired rules. If set, the installed rules differ from them.
     refused: Option<String>,
     repairs: u64,
     shared: Shared,
@@ -61,7 +61,8 @@ impl State {
         let left = if take_over { rules.read_back()? } else { None };
         let mut leftover = Leftover::default();
         let left_lease = left.as_ref().and_then(|left| left.lease);
-        // Another program may know the token of rules without a running lease, for instance from a saved file loaded at boot.
+        // Reuse the token only if the lease is active. Otherwise another process may know it, for example from a saved
+        // ruleset loaded at boot.
         let token = left.as_ref().filter(|left| left.lease.and_then(end_of).is_some());
         wanted.token = token.and_then(|left| left.token).unwrap_or_else(random_token);
         if let Some(mut left) = left {
@@ -73,7 +74,7 @@ impl State {
             }
             for service in &mut wanted.services {
                 service.slices = left.services.get(&service.name).cloned().unwrap_or_default();
-                // This agent knows neither the earlier agent's lists nor to whom it relayed.
+                // This agent does not know the previous agent's connection lists or relay targets.
                 for state in service.slices.values_mut() {
                     *state = match *state {
                         SliceState::Heir => SliceState::Shared,
@@ -85,7 +86,7 @@ impl State {
         }
         let lease_until = leftover.lease_until;
         let stays = Some(BTreeSet::new()).filter(|_| !wanted.elsewhere.is_empty());
-        // Rules that are as wanted are not touched.
+        // Leave the rules untouched if they already match.
         if left_lease.is_none() || !rules.verify(&ruleset(&wanted))?.is_empty() {
             let lease = lease_until.and_then(lease::left_until);
             let ruleset = ruleset(&Wanted { lease, ..wanted.clone() });
@@ -104,7 +105,8 @@ impl State {
         inbox: &mpsc::Receiver<Request>,
         committed: &answers::UnboundedSender<Committed>,
     ) {
-        // Not before: the thread of the lease would inherit it, and may have no right to rise.
+        // Set the priority only now. Otherwise the lease thread would inherit it and might lack permission to raise its
+        // own.
         take_priority_for(&self.wanted);
         let mut queue = VecDeque::new();
         while let Some(request) = queue.pop_front().or_else(|| inbox.recv().ok()) {
@@ -116,15 +118,15 @@ impl State {
                 }
                 Request::Rebase { wanted, sources, done } => drop(done.send(self.rebase(*wanted, &sources))),
                 Request::Inside(devices) => self.turn(|wanted| wanted.inside = devices),
-                // A later request replaces an earlier one; each check of a server may cause one.
+                // Skip this request if a later one supersedes it. Every real server health check can trigger one.
                 Request::Forward(_) if is_forwarded_anew(&queue) => {}
-                // The definition may have changed meanwhile.
+                // The configuration may have changed since the request was sent.
                 Request::Forward(forwards) => {
                     self.turn(|wanted| wanted.forwards = kept(forwards, &wanted.forwards));
                 }
                 Request::ProbesOf(hosts) => {
                     let from = self.wanted.clone();
-                    // The hosts that the last agent knew stay.
+                    // Keep the hosts that the previous agent knew about.
                     let known = self.wanted.probes.as_mut().map(|probes| &mut probes.hosts);
                     if let Some(known) = known.filter(|known| !hosts.is_subset(known)) {
                         known.extend(hosts);
@@ -134,7 +136,7 @@ impl State {
                 Request::Probed { trace, done } => drop(done.send(self.probed(trace))),
                 Request::Finish { done } => drop(done.send(())),
                 Request::Renewed => self.renewed(),
-                // The rules may have been installed anew since.
+                // Ignore the error if the rules have been reinstalled since.
                 Request::Repair { installs, .. } if installs != self.lease.installs() => {}
                 Request::Repair { error, .. } => drop(self.repair(&error)),
                 Request::Check { done } => {
@@ -169,14 +171,15 @@ impl State {
         wanted.elsewhere = std::mem::take(&mut self.wanted.elsewhere);
         (wanted.token, wanted.just_moved) = (self.wanted.token, self.wanted.just_moved);
         wanted.inside = std::mem::take(&mut self.wanted.inside);
-        // The present forwards know more about real servers than the definition.
+        // The current forwards have more up-to-date real server state than the configuration.
         wanted.forwards = kept(std::mem::take(&mut self.wanted.forwards), &wanted.forwards);
         if let Some((new, old)) = wanted.probes.as_mut().zip(self.wanted.probes.take()) {
             (new.hosts, new.traced) = (old.hosts, old.traced);
         }
         self.wanted = wanted;
         take_priority_for(&self.wanted);
-        // The agent's loop waits for this. A check follows each commit, so the rules are read back at once.
+        // The agent's event loop waits for this. Every commit is followed by a check, so the rules are read back right
+        // afterwards.
         self.put(Rules::replace)
     }
 
@@ -186,7 +189,7 @@ impl State {
         self.wanted.just_moved =
             !self.wanted.moves_connections() && (from.just_moved || from.moves_connections());
         self.stays = None;
-        // Without a lease this host accepts nothing, so the lease comes first.
+        // If the lease is being revoked, apply that first, since it stops this host from accepting anything.
         if self.refused.is_none()
             && self.lease.lease().is_none()
             && let Err(error) = self.lease.settle()
@@ -198,7 +201,7 @@ impl State {
             self.stays = Some(std::mem::replace(&mut self.wanted.elsewhere, both));
         }
         let done = self.write(&from);
-        // Other hosts accept only after this change is reported.
+        // Other hosts start accepting only after this change is reported, so reset the connections first.
         for service in cut::given_up(&from.services, &self.wanted.services) {
             match cut::cut(&self.wanted, service) {
                 Ok(0) => {}
@@ -236,21 +239,21 @@ impl State {
         }
     }
 
-    /// Changes the elements of the kernel's sets from the former wanted state to the present one.
+    /// Updates the kernel's set elements from the previous desired state to the current one.
     fn write(&mut self, from: &Wanted) -> bool {
         let done = self.carry_out(|rules, wanted| rules.change(from, wanted).map(|()| true));
         self.await_renewal();
         done
     }
 
-    /// Changes the wanted rules, and in the kernel only the difference. Slice states stay.
+    /// Modifies the desired rules and applies only the difference to the kernel. Slice states are kept.
     fn turn(&mut self, change: impl FnOnce(&mut Wanted)) {
         let from = ruleset(&self.wanted);
         change(&mut self.wanted);
         self.carry_out(|rules, wanted| rules.turn(&from, &ruleset(wanted)));
     }
 
-    /// Takes the kernel from its present rules to the wanted ones. Where `act` cannot do that, everything is installed.
+    /// Uses `act` to update the kernel to the desired rules. Falls back to a full installation if `act` cannot do so.
     fn carry_out(
         &mut self,
         act: impl FnOnce(&mut Rules, &Wanted) -> std::result::Result<bool, Error>,
@@ -269,7 +272,7 @@ impl State {
         }
     }
 
-    /// Asks to be told of the next renewal if it will leave work to do.
+    /// Requests a notification of the next renewal if there will be work to do after it.
     fn await_renewal(&self) {
         if self.stays.is_some() || self.wanted.just_moved || self.sieve.is_there() {
             self.lease.tell_once();
@@ -297,8 +300,8 @@ impl State {
         }
         self.shared.foreign.store(true, Ordering::Release);
         if self.rules.are_gone().unwrap_or(false) {
-            // Without the second fence, the host would accept every client and teach the switch the cluster MAC. With it, the
-            // interfaces stay up and keep their IPv6 addresses.
+            // Without the secondary fence, the host would accept every client and the switch would learn the cluster
+            // MAC. With the fence, the interfaces can stay up and keep their IPv6 addresses.
             let is_shut = !self.shared.gate.is_fenced() && self.shared.gate.shut().is_ok();
             self.repaired("another program removed onemac's nftables rules; the agent restores them");
             if self.reinstall() && is_shut && self.shared.gate.open().is_err() {
@@ -316,16 +319,18 @@ impl State {
                     self.reinstall();
                 }
             }
-            // Other programs commit all the time: this is no sign that our rules have changed, and they are checked again.
+            // Other processes are committing continuously. That does not mean our rules have changed, and they will be
+            // checked again.
             Err(Error::Unsteady { .. }) => {}
             Err(error) => drop(self.repair(&error)),
         }
     }
 
-    /// Warns of machines that send clients' packets to this host's own MAC address, where the other hosts do not get them.
+    /// Warns about machines that send client packets to this host's own MAC address, so that the other hosts never
+    /// receive them.
     fn judge_misdirected(&mut self) {
         let Ok(mut senders) = self.rules.misdirecting() else { return };
-        // Hosts relay the packets of slices on the move.
+        // Ignore cluster hosts, which relay packets for slices that are being handed over.
         senders.retain(|mac| self.wanted.probes.as_ref().is_none_or(|probes| !probes.hosts.contains(mac)));
         let Some(first) = senders.first() else {
             return self.shared.warnings.clear(MISDIRECTED);
@@ -349,7 +354,7 @@ impl State {
         self.shared.warnings.events().tell(News::warning(Kind::Repaired, what));
     }
 
-    /// After a failure the state of the kernel is unknown: everything is installed anew.
+    /// Reinstalls everything, because the kernel state is unknown after a failure.
     fn repair(&mut self, error: &Error) -> bool {
         tracing::warn!("{error}; reinstalling the nftables rules");
         self.reinstall()
@@ -357,14 +362,15 @@ impl State {
 
     fn reinstall(&mut self) -> bool {
         self.repairs += 1;
-        // While the rules were gone a renewal may have left as a frame that any machine could read.
+        // Replace the token. While the rules were missing, a renewal frame may have leaked onto the network, where any
+        // machine could read it.
         self.wanted.token = random_token();
         let done = self.install();
         self.shared.turned.notify_one();
         done
     }
 
-    /// Makes the kernel hold the wanted rules, or takes the shared device down.
+    /// Installs the desired rules, or takes the macvlan interface down if that fails.
     fn install(&mut self) -> bool {
         self.put(Rules::install_in_portions)
     }
@@ -399,7 +405,7 @@ impl State {
         self.refused.is_none()
     }
 
-    /// Checks the rules once more, so that the gate never opens on an old result.
+    /// Rechecks the rules before bringing the interfaces up, so that the decision is never based on a stale result.
     fn open_gate(&mut self) -> std::result::Result<(), String> {
         self.check();
         self.refused.clone().map_or(Ok(()), Err)?;
@@ -407,42 +413,43 @@ impl State {
     }
 }
 
-/// Gives this thread ordinary priority if the wanted rules are large: neither the agent's loop nor servers must wait for seconds.
+/// Drops this thread to normal priority if the desired ruleset is large, so that it cannot starve the agent's event
+/// loop or the servers for seconds.
 fn take_priority_for(wanted: &Wanted) {
-    // Where the agent has no real-time priority, or cannot get it back, the thread goes on without.
+    // If the agent has no real-time priority or cannot regain it, the thread continues without it.
     let _ = match wanted.services.len() * wanted.slices as usize > MANY_SLICES {
         true => onemac_checks::take_ordinary_priority(),
         false => priority::raise(),
     };
 }
 
-/// Returns the end of a lease found in the kernel, on the protocol's clock: by the kernel's count or by the wall clock, whichever
-/// comes first.
+/// Returns the expiry time, on the protocol clock, of a lease found in the kernel. This is the earlier of the kernel's
+/// timeout and the wall-clock deadline.
 fn end_of(lease: Lease) -> Option<Time> {
-    // In this order: a pause between the two makes the lease shorter.
+    // Read the clocks in this order, so that a delay between the two reads can only shorten the lease.
     let now = clock::now();
     let by_wall = Duration::from_nanos(lease.deadline_unix_ns.saturating_sub(clock::unix_ns()));
     let left = lease.timeout.min(by_wall);
     (!left.is_zero()).then(|| now + left)
 }
 
-/// Returns a token that no other program on this host can guess.
+/// Returns a token that no other process on this host can guess.
 fn random_token() -> Token {
-    // Without a random token only root in a container on the service device could renew leases.
+    // Even without a random token, only root in a container on the service interface could renew leases.
     Token::new(random::bytes().unwrap_or_else(|error| {
         tracing::warn!("{error}");
         [0; 8]
     }))
 }
 
-/// Whether the queue replaces the real servers before the next change of slices: slices that this host takes over need the
-/// servers of their time.
+/// Returns whether the queue has another real server update before the next slice change. Updates after that change do
+/// not count, because newly acquired slices need the servers that were current at the time.
 fn is_forwarded_anew(queue: &VecDeque<Request>) -> bool {
     let mut soon = queue.iter().take_while(|request| !matches!(request, Request::Change { .. }));
     soon.any(|request| matches!(request, Request::Forward(_)))
 }
 
-/// Returns the wanted forwards; one with the same service and method in `known` is taken from there.
+/// Returns the `wanted` forwards, substituting the entry from `known` wherever the service and method match.
 fn kept(mut known: Vec<Forward>, wanted: &[Forward]) -> Vec<Forward> {
     let same = |a: &Forward, b: &Forward| a.service == b.service && a.method == b.method;
     let one = |wanted: &Forward| match known.iter().position(|known| same(known, wanted)) {
@@ -452,7 +459,7 @@ fn kept(mut known: Vec<Forward>, wanted: &[Forward]) -> Vec<Forward> {
     wanted.iter().map(one).collect()
 }
 
-/// Returns the slice states of a service after a change of the definition, as `onemac_core::slice_states::inherit` does.
+/// Returns a service's slice states after a configuration change. Mirrors `onemac_core::slice_states::inherit`.
 fn inherited(
     before: &[Service],
     service: &Service,
@@ -484,9 +491,9 @@ mod tests {
     use super::*;
     use onemac_rules::MacAddr;
 
-    /// Of many requests about real servers the last one is carried out, unless slices change hands first.
+    /// Only the last of several real server updates is applied, unless a slice change comes between them.
     #[test]
-    fn a_later_word_about_real_servers_replaces_an_earlier_one() {
+    fn later_real_server_update_supersedes_earlier_one() {
         let forward = || Request::Forward(Vec::new());
         let renewed = || Request::Renewed;
         let change = || Request::Change { change: 1, services: Vec::new(), elsewhere: BTreeSet::new() };
@@ -495,10 +502,10 @@ mod tests {
         assert!(!is_forwarded_anew(&[change(), forward()].into()));
     }
 
-    /// A host that has just become the last one takes all slices of all services.
+    /// Simulates a host that has just become the last survivor and takes over all slices of all services.
     #[test]
     #[ignore = "needs root"]
-    fn the_lease_is_renewed_while_a_large_change_is_under_way() {
+    fn lease_is_renewed_during_large_change() {
         let slices = || (0..4096).map(|slice| (slice, SliceState::Own)).collect();
         let service = |n: u16, slices| Service {
             ports: Some(vec![(onemac_rules::Protocol::Tcp, 1000 + n)]),
@@ -516,7 +523,7 @@ mod tests {
                 keeper.keep(Some(clock::now() + Duration::from_secs(60)));
                 keeper.settle().unwrap();
                 renewals += u32::from(renewed.swap(0, Ordering::AcqRel) > 0);
-                // The thread of the lease has priority and would leave no time to the one that changes slices.
+                // Sleep so that the higher-priority lease thread does not starve the thread that changes the slices.
                 std::thread::sleep(Duration::from_millis(10));
             }
             renewals
@@ -528,10 +535,10 @@ mod tests {
         assert!(renewals > 3, "{renewals} renewals");
     }
 
-    /// Repeating a request does not carry out a change that the kernel has refused, even after a new installation.
+    /// Retrying a change that the kernel rejected must not falsely report success, even after a reinstallation.
     #[test]
     #[ignore = "needs root"]
-    fn what_was_refused_is_not_done_by_asking_again() {
+    fn retrying_rejected_change_does_not_report_false_success() {
         let service = |own: &[u32]| {
             let mut service = Service::everything("default", true);
             service.slices = own.iter().map(|&slice| (slice, SliceState::Own)).collect();
@@ -540,7 +547,7 @@ mod tests {
         let mut state = opened(Wanted { services: service(&[]), ..wanted() });
         state.lease.keep(Some(clock::now() + Duration::from_secs(60)));
         assert!(state.change(service(&[1, 2]), BTreeSet::new()));
-        // Exceeding the kernel's limit stands for any refusal.
+        // Exceed a kernel limit to provoke a rejection.
         let many: BTreeSet<(IpAddr, u16)> = (0..=ELSEWHERE_MAX as u32)
             .map(|n| (IpAddr::from((0x0a00_0000 + n).to_be_bytes()), 4000))
             .collect();
@@ -550,7 +557,7 @@ mod tests {
         assert!(!again || held.len() == 1, "said to be done, and the kernel has {held:?}");
     }
 
-    /// Opens the thread's state in a network namespace of its own.
+    /// Creates the thread's state in a new network namespace.
     fn opened(wanted: Wanted) -> State {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
         for command in ["link add eth0 type veth peer name eth1", "link set eth0 up"] {

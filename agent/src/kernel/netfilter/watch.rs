@@ -1,4 +1,4 @@
-//! The watch on all rules of this host: each commit of another program queues a check of ours.
+//! Watches all nftables changes on this host and queues a check of our rules whenever another process commits.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,10 +9,10 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 
 use super::Request;
 
-/// `NFNLGRP_NFTABLES` of linux/netfilter/nfnetlink.h: the group that reports every committed change.
+/// `NFNLGRP_NFTABLES` from linux/netfilter/nfnetlink.h, the multicast group that reports every committed change.
 const NFTABLES_GROUP: u32 = 7;
 
-/// A handle on the thread that listens.
+/// A handle to the listener thread.
 #[derive(Clone)]
 pub(super) struct Watch {
     socket: Arc<Socket>,
@@ -22,7 +22,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Starts the thread; warns if that fails.
+    /// Starts the listener thread. Logs a warning and returns `None` on failure.
     pub(super) fn start(requests: mpsc::Sender<Request>, queued: Arc<AtomicBool>) -> Option<Self> {
         let watch = Watch { socket: Arc::new(open().map_err(warn).ok()?), requests, queued };
         let listener = watch.clone();
@@ -32,7 +32,7 @@ impl Watch {
 
     fn listen(&self) {
         loop {
-            // The contents do not matter. An overrun (ENOBUFS) is news as well: a change was committed.
+            // The contents do not matter. An overrun (ENOBUFS) also means that a change was committed.
             let _ = self.socket.recv(&mut &mut [0; 16][..], 0);
             if !ask_for_check(&self.requests, &self.queued) {
                 return;
@@ -41,13 +41,15 @@ impl Watch {
     }
 }
 
-/// Queues a check of the rules; false when their thread has ended. One check covers all earlier commits.
+/// Queues a check of the rules unless one is already queued, since one check covers all earlier commits. Returns
+/// `false` if the netfilter thread has exited.
 pub(super) fn ask_for_check(requests: &mpsc::Sender<Request>, queued: &AtomicBool) -> bool {
     queued.swap(true, Ordering::AcqRel) || requests.send(Request::Check { done: None }).is_ok()
 }
 
-/// Runs our own commits without the watch: for any listener the kernel fills a page of memory with each changed element, and
-/// holds all pages until the commit ends. After a success a check is queued, for what others have committed meanwhile.
+/// Runs one of our own commits with the watch unsubscribed. If there is any listener, the kernel allocates a page for
+/// each changed element and holds all of them until the commit finishes. On success, queues a check to cover anything
+/// that others committed in the meantime.
 pub(super) fn unwatched<T, E>(watch: Option<&Watch>, commit: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
     let Some(watch) = watch else { return commit() };
     let _ = watch.socket.drop_membership(NFTABLES_GROUP);
