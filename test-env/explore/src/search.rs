@@ -1,4 +1,4 @@
-//! Every state that can be reached, each once.
+//! Visits every reachable state exactly once.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -17,27 +17,27 @@ pub struct Outcome {
     pub states: usize,
     /// Number of steps tried.
     pub transitions: u64,
-    /// The longest way on which a state was found, in steps.
+    /// Length of the longest path on which a state was found, in steps.
     pub depth: u32,
     /// Duration of the search.
     pub took: Duration,
-    /// Whether no state was left, rather than the limit reached.
+    /// Whether the search exhausted the state space rather than stopping early.
     pub ended: bool,
-    /// The first promise that was broken, and the steps to it.
+    /// The first invariant violation, and the steps that lead to it.
     pub broken: Option<(Violation, Vec<Step>)>,
 }
 
 /// Order in which states are explored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// The nearest first: stories are as short as can be.
+    /// Breadth-first, which yields the shortest possible traces.
     Nearest,
-    /// The last one found first: only the siblings on one path wait, so memory is for names alone.
+    /// Depth-first. Only the siblings along one path are queued, so memory is needed almost only for fingerprints.
     Deepest,
 }
 
-/// Explores every path from the state in which both hosts agree, until no state is left, a promise is broken, or there are `most`
-/// states. Calls `progress` now and then.
+/// Explores every path from the state in which both hosts agree, until no states are left, an invariant is violated, or
+/// `most` states have been found. Calls `progress` periodically.
 pub fn search(config: &Config, order: Order, most: usize, mut progress: impl FnMut(&Outcome)) -> Outcome {
     let began = Instant::now();
     let mut outcome =
@@ -52,7 +52,7 @@ pub fn search(config: &Config, order: Order, most: usize, mut progress: impl FnM
     };
     let mut met = Met::default();
     met.is_news(start.name(&store), start.counts);
-    // For each state: the state and the step that led to it.
+    // The predecessor of each state, and the step that led from it.
     let mut from: Vec<(u32, Step)> = vec![(0, Step::Tick)];
     let mut open = VecDeque::from([(start, 0u32, 0u32)]);
     let mut steps = Vec::new();
@@ -89,12 +89,13 @@ pub fn search(config: &Config, order: Order, most: usize, mut progress: impl FnM
     outcome
 }
 
-/// The states found so far, with the strictest counts of all paths to each.
+/// The states visited so far, each with the strictest counters of all paths that lead to it.
 #[derive(Default)]
 struct Met(HashMap<u64, Counts, BuildHasherDefault<Quick>>);
 
 impl Met {
-    /// Whether the state is new, or known with less strict counts only: then a promise may break that held before.
+    /// Records a state and returns whether it has to be explored. This is the case if it is new or was only seen with
+    /// less strict counters, because an invariant that held before may now be violated.
     fn is_news(&mut self, name: u64, counts: Counts) -> bool {
         match self.0.entry(name) {
             Entry::Vacant(place) => {
@@ -120,7 +121,7 @@ fn way(from: &[(u32, Step)], mut number: u32, last: Step) -> Vec<Step> {
     way
 }
 
-/// Repeats a path, and describes each step.
+/// Replays a path and returns a description of each step.
 pub fn tell(config: &Config, way: &[Step]) -> Vec<String> {
     let (mut lines, mut ms) = (Vec::new(), 0.0);
     let mut store = Store::new(config.clone(), true);

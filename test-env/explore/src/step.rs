@@ -1,24 +1,24 @@
-//! Steps from one state of the world to the next.
+//! Transitions from one world state to the next.
 
 use std::fmt;
 
 use clap::ValueEnum;
 
-/// One of the two hosts: 0 is a, 1 is b.
+/// Index of one of the two hosts: 0 for host a and 1 for host b.
 pub type Who = u8;
 
-/// A step. Reports on their way are told apart by their place: 0 is the older one.
+/// A state transition. In-flight reports are identified by their position, where 0 is the older one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Half a heartbeat passes.
     Tick,
-    /// A host hears a report; reports sent before it are overtaken.
+    /// A host receives a report, which overtakes any reports sent before it.
     Hear(Who, u8),
     /// An agent's timer fires.
     Wake(Who),
     /// A kernel carries out its oldest request.
     Commit(Who),
-    /// An agent that was stopped reads an answer of its kernel.
+    /// An agent that was paused reads a reply from its kernel.
     Answer(Who),
     /// The operator drains host a.
     Drain,
@@ -26,25 +26,26 @@ pub enum Step {
     Resume,
     /// Fault: a report to this host is lost.
     Lose(Who, u8),
-    /// Fault: besides the report that arrives in time, a copy stays on its way to this host for any time.
+    /// Fault: a report to this host is duplicated. The original arrives on time, and the copy is delayed arbitrarily.
     Double(Who, u8),
-    /// The late copy arrives.
+    /// The delayed duplicate arrives.
     Late(Who),
-    /// Fault: reports of the other host no longer reach this host.
+    /// Fault: reports from the other host no longer reach this host.
     Cut(Who),
-    /// Fault: no frame reaches this host any more.
+    /// Fault: this host no longer receives any frames.
     Deafen(Who),
     /// Frames reach this host again.
     Mend(Who),
-    /// Fault: an agent is stopped.
+    /// Fault: an agent is paused.
     Pause(Who),
-    /// The agent goes on.
+    /// The agent resumes after a pause.
     Continue(Who),
-    /// Fault: an agent dies; its kernel finishes the pending requests, or not.
+    /// Fault: an agent crashes. The flag specifies whether the kernel still completes the pending requests.
     Crash(Who, bool),
-    /// An agent is started again.
+    /// An agent is restarted.
     Restart(Who),
-    /// Fault: a kernel reports that it refuses its oldest request, and has carried it out all the same, or not.
+    /// Fault: a kernel reports a failure for its oldest request. The flag specifies whether it applied the request
+    /// anyway.
     Refuse(Who, bool),
 }
 
@@ -53,28 +54,28 @@ pub enum Step {
 pub enum Kind {
     /// A report is lost.
     Loss,
-    /// A report comes a second time, however late.
+    /// A report is duplicated, and the copy is delayed arbitrarily.
     Double,
-    /// One way is cut for some time.
+    /// The link temporarily fails in one direction.
     Cut,
-    /// A host receives nothing at all for some time.
+    /// A host temporarily receives no frames at all.
     Deaf,
-    /// An agent is stopped for some time.
+    /// An agent is paused temporarily.
     Pause,
-    /// An agent dies and is started again.
+    /// An agent crashes and is restarted.
     Crash,
-    /// A kernel refuses a change.
+    /// A kernel rejects a change.
     Refusal,
 }
 
 impl Kind {
-    /// All kinds, those with the fewest states first.
+    /// All kinds, in ascending order of the number of states they produce.
     pub const ALL: [Kind; 7] =
         [Kind::Loss, Kind::Double, Kind::Refusal, Kind::Cut, Kind::Deaf, Kind::Crash, Kind::Pause];
 }
 
 impl Step {
-    /// Kind of the fault that begins with this step.
+    /// Returns the kind of fault that this step injects, if any.
     pub fn fault(self) -> Option<Kind> {
         match self {
             Step::Lose(..) => Some(Kind::Loss),
@@ -89,12 +90,12 @@ impl Step {
     }
 }
 
-/// The other host.
+/// Returns the other host.
 pub fn other(who: Who) -> Who {
     1 - who
 }
 
-/// The name of a host.
+/// Returns the name of a host.
 pub fn name(who: Who) -> &'static str {
     ["a", "b"][usize::from(who)]
 }

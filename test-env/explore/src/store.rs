@@ -1,5 +1,7 @@
-//! All hosts and all reports that a search has met, each stored once. A state of the world is little more than their places here,
-//! and each event at a host is computed once.
+//! Interns all host states and reports that a search has encountered.
+//!
+//! A world state consists of little more than indices into this store, and the result of each event on a host state is
+//! computed only once.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -15,74 +17,76 @@ use crate::fingerprint::Writer;
 use crate::host::{Happens, Host, Work};
 use crate::step::{Who, name};
 
-/// Properties of a host that promises and next steps depend on.
+/// Properties of a host that the invariants and the possible next steps depend on.
 #[derive(Clone, Copy, Debug)]
 pub struct Facts {
-    /// An agent runs.
+    /// Whether an agent is running.
     pub runs: bool,
-    /// The agent is not stopped.
+    /// Whether the agent is running and not paused.
     pub awake: bool,
-    /// The agent's timer is due.
+    /// Whether the agent's timer is due.
     pub due: bool,
-    /// The kernel has answered while the agent was stopped.
+    /// Whether the kernel replied while the agent was paused.
     pub answered: bool,
-    /// The kernel's oldest request: whether it is a change, and whether it has waited for the longest time allowed.
+    /// The kernel's oldest pending request, if any. The flags specify whether it is a change and whether it has reached
+    /// the maximum delay.
     pub asked: Option<(bool, bool)>,
-    /// The kernel accepts the slice.
+    /// Whether the kernel accepts the slice.
     pub accepts: bool,
-    /// The kernel relays the slice to the other host.
+    /// Whether the kernel relays the slice to the other host.
     pub sends_on: bool,
-    /// The kernel accepts packets that the other host relays.
+    /// Whether the kernel accepts packets that the other host relays.
     pub takes: bool,
-    /// The agent agrees with all hosts that it knows of, and no slice is moving.
+    /// Whether the agent agrees with all hosts that it knows of and no slice is moving.
     pub settled: bool,
-    /// The kernel accepts the slice although its agent does not claim it.
+    /// Whether the kernel accepts the slice although its agent does not claim it.
     pub hides: bool,
 }
 
-/// A host, its facts, and the reports that it remembers.
+/// An interned host state, with its derived properties and the reports that it refers to.
 struct Seen {
     name: u64,
     host: Host,
     facts: Facts,
     stamps: Vec<(Who, Number)>,
-    /// Last report of the other host that the agent has heard.
+    /// The last report that the agent received from the other host.
     heard: Number,
 }
 
-/// A report, and the reports that it refers to.
+/// An interned report, with the reports that it refers to.
 struct Said {
     name: u64,
     report: Arc<Report>,
     stamps: Vec<(Who, Number)>,
 }
 
-/// Initial limit on stored hosts: a few gigabytes.
+/// Initial limit on the number of stored host states, which corresponds to a few gigabytes.
 const HOSTS_MAX: usize = 300_000;
 
-/// Stands for any report that is no news to its receiver.
+/// Placeholder for any report that its receiver would ignore as stale.
 pub const STALE: u32 = u32::MAX - 1;
 
 /// Incarnation and sequence number of a report.
 pub type Number = (u64, u64);
 
-/// For each host: its reports that may still be compared or answered, in order, and the last one that the other host has heard.
+/// For each host, the sorted list of its reports that may still be compared or acknowledged, and the last one that the
+/// other host has received.
 pub type Live = [(Vec<Number>, Number); 2];
 
-/// Result of an event at a host.
+/// Result of an event on a host.
 #[derive(Debug)]
 pub struct Turn {
-    /// The host after the event.
+    /// Index of the host state after the event.
     pub host: u32,
-    /// Reports that it sent, in order.
+    /// Reports that the host sent, in order.
     pub said: Vec<u32>,
-    /// An event that only a fault may cause, if there was one.
+    /// An event that should only occur as the result of a fault, if there was one.
     pub lapse: Option<String>,
     /// Log of the agent's decisions, if requested.
     pub story: Vec<String>,
 }
 
-/// Hasher that keeps keys as they are: names are random already, and places are small numbers.
+/// A cheap hasher for keys that need little mixing: fingerprints are already random, and indices are small integers.
 #[derive(Default)]
 pub struct Quick(u64);
 
@@ -114,16 +118,16 @@ type Map<K, V> = HashMap<K, V, BuildHasherDefault<Quick>>;
 
 type Turns = Vec<Result<Turn, Violation>>;
 
-/// Places by names.
+/// Maps fingerprints to indices.
 type Places = Map<u128, u32>;
 
-/// See the module's description.
+/// Interned host states and reports, and a cache of the transitions between them.
 pub struct Store {
-    /// The choices of the exploration.
+    /// Parameters of the exploration.
     pub config: Config,
     writer: Writer,
     hosts: (Places, Vec<Seen>),
-    /// Current limit on stored hosts.
+    /// Current limit on the number of stored host states.
     most: usize,
     reports: (Places, Vec<Said>),
     live: (Map<Live, u32>, Vec<Live>),
@@ -131,13 +135,13 @@ pub struct Store {
     cluster: Cluster,
     views: RefCell<HashMap<ViewId, View>>,
     turns: (Map<(u32, Happens), u32>, Turns),
-    /// Whether turns log the agents' decisions.
+    /// Whether transitions log the agents' decisions.
     tells: bool,
     renamed: Map<(u32, u32), u32>,
 }
 
 impl Store {
-    /// Creates an empty store; `tells` asks for the log of the agents' decisions.
+    /// Creates an empty store. `tells` enables logging of the agents' decisions.
     pub fn new(config: Config, tells: bool) -> Self {
         Store {
             writer: Writer::new(&config),
@@ -155,7 +159,8 @@ impl Store {
         }
     }
 
-    /// Forgets all but these hosts and reports of worlds, once the limit on hosts is reached.
+    /// Once the limit on host states is reached, discards everything except the hosts and reports that `worlds` refer
+    /// to.
     pub fn forget<'w>(
         &mut self,
         worlds: impl Iterator<Item = (&'w mut [u32; 2], impl Iterator<Item = &'w mut u32>)>,
@@ -174,7 +179,7 @@ impl Store {
         self.most = self.most.max(self.hosts.1.len() * 2);
     }
 
-    /// Names of hosts and reports, of which a state's name is made.
+    /// Returns the fingerprints of the given hosts and reports, from which a state's fingerprint is computed.
     pub fn names(&self, hosts: [u32; 2], reports: [Option<u32>; 6]) -> [u64; 8] {
         let [a, b] = hosts.map(|host| self.hosts.1[host as usize].name);
         let [c, d, e, f, g, h] = reports.map(|report| match report {
@@ -185,12 +190,12 @@ impl Store {
         [a, b, c, d, e, f, g, h]
     }
 
-    /// Facts of a host.
+    /// Returns the derived properties of a host.
     pub fn facts(&self, host: u32) -> Facts {
         self.hosts.1[host as usize].facts
     }
 
-    /// Returns the place of a host, and stores it if it is new.
+    /// Interns a host state and returns its index.
     pub fn host(&mut self, host: Host) -> u32 {
         let named = self.writer.host(&host, &self.config);
         let (places, hosts) = &mut self.hosts;
@@ -213,7 +218,7 @@ impl Store {
         })
     }
 
-    /// Returns the place of a report, and stores it if it is new.
+    /// Interns a report and returns its index.
     fn report(&mut self, report: Arc<Report>) -> u32 {
         let named = self.writer.value(&report);
         let (places, reports) = &mut self.reports;
@@ -230,7 +235,7 @@ impl Store {
         })
     }
 
-    /// Applies an event to a host, or returns the stored result.
+    /// Applies an event to a host, using the cached result if there is one.
     pub fn turn(&mut self, host: u32, what: Happens) -> Result<&Turn, Violation> {
         let place = match self.turns.0.get(&(host, what)) {
             Some(&place) => place,
@@ -266,19 +271,21 @@ impl Store {
         Ok(Turn { host, said, lapse: made.lapse, story: made.story.unwrap_or_default() })
     }
 
-    /// Whether two hosts remember the same reports.
+    /// Returns whether two host states refer to the same reports.
     pub fn remember_alike(&self, one: u32, other: u32) -> bool {
         self.hosts.1[one as usize].stamps == self.hosts.1[other as usize].stamps
     }
 
-    /// Whether a report is no news to a host.
+    /// Returns whether a host would ignore a report as stale.
     pub fn is_stale(&self, host: u32, report: u32) -> bool {
         report == STALE || self.reports.1[report as usize].stamps[0].1 <= self.hosts.1[host as usize].heard
     }
 
-    /// Collects the reports that these hosts and reports refer to. Their new numbers keep only their order: states that differ
-    /// only by the number of earlier reports go on alike, because a host's next report is later than all before. It has a greater
-    /// number, or a later incarnation.
+    /// Collects the report numbers that these hosts and reports refer to, so that they can be renumbered.
+    ///
+    /// Renumbering preserves only their order. States that differ only in how many reports were sent earlier are
+    /// equivalent, because a host's next report is always ordered after all previous ones: it has a higher sequence
+    /// number or a later incarnation.
     pub fn live(&mut self, hosts: [u32; 2], reports: impl Iterator<Item = u32>) -> u32 {
         let live = &mut self.telling;
         live.iter_mut().for_each(|(numbers, _)| numbers.clear());
@@ -301,7 +308,7 @@ impl Store {
         all.len() as u32 - 1
     }
 
-    /// Returns the place of a report after its renumbering.
+    /// Returns the index of a report after renumbering.
     pub fn renamed(&mut self, report: u32, live: u32) -> u32 {
         if report == STALE {
             return report;
@@ -319,7 +326,7 @@ impl Store {
         renamed
     }
 
-    /// Renumbers a view, because a view names incarnations.
+    /// Renumbers the incarnations in a view and returns the view's new ID.
     fn rename_view(&self, live: &Live, view: ViewId) -> ViewId {
         let mut members = self.views.borrow()[&view].members.clone();
         for (who, member) in &mut members {
@@ -337,9 +344,10 @@ fn number(who: &str, stamp: Stamp) -> (Who, Number) {
     (Who::from(who == name(1)), (stamp.incarnation, stamp.seq))
 }
 
-/// New number of a report: how many live reports are between this one and the last one heard. 0 stays 0.
+/// Returns a report's new number, based on how many live reports lie between it and the last one received. Zero is left
+/// unchanged.
 fn rename(live: &Live, who: &str, stamp: Stamp) -> Stamp {
-    /// A number above the count of live reports of one incarnation.
+    /// An offset that exceeds the number of live reports in one incarnation.
     const MIDDLE: usize = 16;
     let (who, (incarnation, seq)) = number(who, stamp);
     let (live, heard) = &live[usize::from(who)];

@@ -1,4 +1,4 @@
-//! Two hosts and the links between them: the possible steps, their effects, and the promises.
+//! Models two hosts and the links between them, including the possible steps, their effects and the invariants.
 
 use onemac_core::node::Partition;
 
@@ -8,14 +8,15 @@ use crate::host::{Happens, Host};
 use crate::step::{Kind, Step, Who, name, other};
 use crate::store::{STALE, Store};
 
-/// Limit on reports on their way in one direction. A third one overtakes the oldest: a report replaces all earlier ones, and
-/// an overtaken one is no news when it comes, so it might as well be lost.
+/// Maximum number of in-flight reports per direction. A third report displaces the oldest one. Each report supersedes
+/// all earlier ones, so an overtaken report is ignored on arrival and can be treated as lost.
 const ON_THE_WAY: usize = 2;
 
-/// Ticks after a cut of both directions in which two owners are excused: until a heartbeat is heard, and a kernel gives up.
+/// Number of ticks after a two-way partition during which split brain is tolerated. This is the time needed for a
+/// heartbeat to arrive and for a kernel to release the slice.
 const APART_TICKS: u8 = 8;
 
-/// Frames that reach a host.
+/// Which frames reach a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reach {
     All,
@@ -23,41 +24,41 @@ enum Reach {
     Nothing,
 }
 
-/// Counters for the promises, one for each; no step depends on them.
+/// Counters used to check the invariants, one per invariant. They do not affect any step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Counts {
-    /// Ticks left in which a partition excuses two owners.
+    /// Remaining ticks during which split brain is tolerated because of a partition.
     apart: u8,
-    /// Ticks in which no fault lasted, and the cluster was not settled.
+    /// Number of ticks for which the cluster has not settled although no fault was active.
     unsettled: u8,
 }
 
 impl Counts {
-    /// The stricter value of each counter: breaks a promise whenever one of the two does.
+    /// Returns the stricter value of each counter. The result violates an invariant whenever either input does.
     pub fn stricter(self, other: Counts) -> Counts {
         Counts { apart: self.apart.min(other.apart), unsettled: self.unsettled.max(other.unsettled) }
     }
 }
 
-/// State of the whole world: hosts and reports by their places in [`Store`].
+/// State of the whole model. Hosts and reports are represented by their indices in the [`Store`].
 #[derive(Clone, Copy, Debug)]
 pub struct World {
     hosts: [u32; 2],
-    /// Reports on their way to each host, the oldest first, each with its age in ticks.
+    /// In-flight reports to each host, oldest first, each with its age in ticks.
     to: [[Option<(u32, u8)>; ON_THE_WAY]; 2],
     late: [Option<u32>; 2],
     reach: [Reach; 2],
-    /// Faults that may still happen.
+    /// Number of faults that may still be injected.
     faults_left: u8,
-    /// Kinds of faults that may not happen again, a bit for each.
+    /// Bitmask of the fault kinds that may not be injected again.
     gone: u8,
-    /// Admin commands that the operator has given.
+    /// Number of admin commands that the operator has issued.
     commands: u8,
     pub(crate) counts: Counts,
 }
 
 impl World {
-    /// Two hosts that have started together, and agree.
+    /// Returns a world in which both hosts have started together and reached agreement.
     pub fn settled(store: &mut Store) -> Result<World, Violation> {
         let hosts = [0, 1].map(|who| store.host(Host::new(who)));
         let mut world = World {
@@ -70,11 +71,11 @@ impl World {
             commands: 0,
             counts: Counts { apart: 0, unsettled: 0 },
         };
-        // No host serves at first; `carry_out` does not judge that gap.
+        // No host is serving at first. `carry_out` does not check the invariants, so this is not reported as an outage.
         for who in [0, 1] {
             world.carry_out(store, Step::Restart(who), &mut None)?;
         }
-        // Long enough for all effects of the start to end.
+        // Run long enough for all startup effects to subside.
         for _ in 0..u16::from(store.config.bound()) * 3 {
             while let Some(step) = world.usual_step(store) {
                 world.carry_out(store, step, &mut None)?;
@@ -87,14 +88,14 @@ impl World {
         }
     }
 
-    /// Places of the hosts, and of all reports on their way.
+    /// Returns the store indices of the hosts and of all in-flight reports.
     pub(crate) fn places(&mut self) -> (&mut [u32; 2], impl Iterator<Item = &mut u32>) {
         let ways = self.to.as_flattened_mut().iter_mut().flatten().map(|way| &mut way.0);
         (&mut self.hosts, ways.chain(self.late.iter_mut().flatten()))
     }
 
-    /// Names the state: equal names go on alike, [`Counts`] apart. With a billion states the odds are one in forty that two of
-    /// them share a name.
+    /// Returns the state's fingerprint. States with the same fingerprint are equivalent, except for their [`Counts`].
+    /// With a billion states, the probability of a collision is one in forty.
     pub fn name(&self, store: &Store) -> u64 {
         let [[a, b], [c, d]] = self.to.map(|ways| ways.map(|way| way.map(|(report, _)| report)));
         let names = store.names(self.hosts, [a, b, c, d, self.late[0], self.late[1]]);
@@ -108,7 +109,7 @@ impl World {
         fingerprint::name(&text) as u64
     }
 
-    /// Collects the steps that are possible now.
+    /// Collects the steps that are currently possible.
     pub fn steps(&self, store: &Store, steps: &mut Vec<Step>) {
         let mut tick = true;
         for who in [0, 1] {
@@ -190,7 +191,7 @@ impl World {
         }
     }
 
-    /// Next step that is neither a fault, nor a command, nor the passing of time.
+    /// Returns the next step that is not a fault, a command or a tick.
     fn usual_step(&self, store: &Store) -> Option<Step> {
         let mut steps = Vec::new();
         self.steps(store, &mut steps);
@@ -199,7 +200,7 @@ impl World {
         steps.into_iter().find(usual)
     }
 
-    /// Takes one of [`World::steps`], and checks the promises. Events go to `story`, if there is one.
+    /// Performs one of the [`World::steps`] and checks the invariants. Events are logged to `story`, if given.
     pub fn step(
         &mut self,
         store: &mut Store,
@@ -246,7 +247,7 @@ impl World {
                 return Ok(());
             }
             Step::Hear(to, n) => {
-                // Reports sent before it are overtaken.
+                // This report overtakes any that were sent before it.
                 let heard = self.take(to, n);
                 for _ in 0..n {
                     self.take(to, 0);
@@ -298,7 +299,7 @@ impl World {
         Ok(())
     }
 
-    /// Removes a report that is on its way to a host.
+    /// Removes an in-flight report to a host.
     fn take(&mut self, to: Who, n: u8) -> Option<(u32, u8)> {
         let ways = &mut self.to[usize::from(to)];
         let taken = ways[usize::from(n)].take();
@@ -306,14 +307,14 @@ impl World {
         taken
     }
 
-    /// Whether frames reach the host: routers and clients always send some.
+    /// Returns whether the host receives frames. Routers and clients are assumed to send some at all times.
     fn hears_frames(&self, who: Who) -> bool {
         self.reach[usize::from(who)] != Reach::Nothing
     }
 
-    /// Renumbers the reports, so that equal states have equal numbers.
+    /// Renumbers the reports so that equivalent states use the same numbers.
     fn renumber(&mut self, store: &mut Store, tick: bool) -> Result<(), Violation> {
-        // Only an agent that has died can take an old report for news.
+        // An agent can only mistake an old report for a new one after a crash.
         let may_die = self.may_happen(store, Kind::Crash);
         for (late, &host) in self.late.iter_mut().zip(&self.hosts) {
             *late = late.map(|late| match !may_die && store.facts(host).runs && store.is_stale(host, late) {
@@ -333,7 +334,7 @@ impl World {
         Ok(())
     }
 
-    /// Half a heartbeat passes.
+    /// Advances the time by half a heartbeat.
     fn pass(&mut self, store: &mut Store) -> Result<(), Violation> {
         self.renumber(store, true)?;
         self.counts.apart = match self.reach.iter().all(|&reach| reach != Reach::All) {
@@ -353,13 +354,14 @@ impl World {
         self.hosts.iter().all(|&host| store.facts(host).settled) && a != b
     }
 
-    /// Which hosts serve the slice: the kernel accepts it by itself, or accepts it from the other host, which relays it.
+    /// Returns which hosts serve the slice. A host serves it if its kernel accepts it either directly or relayed from
+    /// the other host.
     fn serves(&self, store: &Store) -> [bool; 2] {
         let [a, b] = self.hosts.map(|host| store.facts(host));
         [a.accepts || b.sends_on && a.takes, b.accepts || a.sends_on && b.takes]
     }
 
-    /// Checks the promises that hold in every state.
+    /// Checks the invariants that must hold in every state.
     fn judge(&self, store: &Store) -> Result<(), Violation> {
         let [a, b] = self.serves(store);
         let excused = self.counts.apart > 0 && store.config.partition == Partition::Serve;

@@ -1,4 +1,5 @@
-//! Small explorations that end, and rules left out that they notice. `test-env/explore-all` goes further.
+//! Small exhaustive searches, and checks that disabling a protocol rule is detected. `test-env/explore-all` runs larger
+//! searches.
 
 use std::time::Duration;
 
@@ -8,10 +9,11 @@ use onemac_explore::config::Config;
 use onemac_explore::search::{Order, Outcome, search, tell};
 use onemac_explore::step::Kind;
 
-/// Limit on states, which no search here reaches.
+/// Limit on the number of states. None of these searches reaches it.
 const MOST: usize = 2_000_000;
 
-/// By this timing the margin is half a heartbeat, to a thousandth: a step that comes one tick too early is noticed.
+/// With this timing the safety margin is half a heartbeat, to within a thousandth, so a step that happens one tick too
+/// early is detected.
 fn config(faults: u8, kinds: &[Kind], commands: bool) -> Config {
     let ms = Duration::from_millis;
     Config {
@@ -44,88 +46,90 @@ fn is_noticed(rule: Mutation, config: Config) {
 }
 
 #[test]
-fn a_quiet_cluster_goes_round_in_a_circle() {
+fn idle_cluster_has_few_states() {
     let outcome = holds(&config(0, &[], false));
-    // Two heartbeats' worth of commands; if a heartbeat more were another state, it would not end so soon.
+    // This is about two heartbeats' worth of states. If every further heartbeat produced new states, the search would
+    // not terminate this early.
     assert!(outcome.states < 200, "{outcome:?}");
 }
 
 #[test]
-fn a_hand_over_and_its_reversal() {
+fn invariants_hold_during_handover_and_reversal() {
     holds(&config(0, &[], true));
 }
 
 #[test]
-fn reports_and_changes_that_take_half_a_heartbeat() {
+fn invariants_hold_with_delayed_reports_and_changes() {
     holds(&Config { slow: 1, ..config(0, &[], false) });
 }
 
 #[test]
-fn any_one_fault() {
+fn invariants_hold_with_any_single_fault() {
     holds(&config(1, &Kind::ALL, false));
 }
 
 #[test]
-fn two_faults_of_reports_and_changes() {
+fn invariants_hold_with_two_report_or_kernel_faults() {
     holds(&config(2, &[Kind::Loss, Kind::Double, Kind::Refusal], false));
 }
 
 #[test]
-fn a_hand_over_with_a_report_lost_or_a_change_refused() {
+fn handover_survives_lost_report_or_rejected_change() {
     holds(&config(1, &[Kind::Loss, Kind::Refusal], true));
 }
 
 #[test]
-fn an_expiry_without_its_margin() {
+fn detects_missing_expiry_margin() {
     is_noticed(Mutation::NoMargin, config(1, &[Kind::Crash], false));
 }
 
 #[test]
-fn a_failure_detector_that_is_believed_at_once() {
+fn detects_premature_failure_detection() {
     is_noticed(Mutation::BelieveAtOnce, config(1, &[Kind::Loss], false));
 }
 
 #[test]
-fn slices_acquired_without_agreement() {
+fn detects_slices_acquired_without_agreement() {
     is_noticed(Mutation::NoAgreement, config(1, &[Kind::Loss, Kind::Refusal], true));
 }
 
 #[test]
-fn slices_released_in_words_first() {
+fn detects_claims_released_before_kernel_update() {
     is_noticed(Mutation::WordsFirst, config(0, &[], true));
 }
 
 #[test]
-fn a_host_that_slept_and_goes_on_as_if_nothing_had_been() {
+fn detects_missing_guards_after_pause() {
     is_noticed(Mutation::NoGuards, config(1, &[Kind::Pause], false));
 }
 
 #[test]
-fn a_lease_that_needs_no_answers() {
+fn detects_lease_renewal_without_acknowledgements() {
     is_noticed(Mutation::NoAcknowledgements, config(1, &[Kind::Cut], false));
 }
 
-/// The links are cut one after the other, and mended one after the other. Then b hears a, which serves without having heard b and
-/// may take the slice as soon as its operator resumes it.
+/// The two links fail one after the other, and then recover one after the other. Host b then hears from a, which is
+/// serving without having heard from b and may take the slice as soon as the operator resumes it.
 #[test]
-fn a_lease_that_outlives_the_return_of_a_host_that_serves_alone() {
+fn detects_lease_that_ignores_returning_host() {
     is_noticed(Mutation::CandidatesUnheeded, config(2, &[Kind::Cut], true));
 }
 
-/// A host that hears nothing for a moment must not keep its lease by leaving out those that it does not hear.
+/// A host that briefly receives nothing must not keep its lease by excluding the peers that it cannot hear.
 #[test]
-fn a_peer_that_is_silent_for_a_heartbeat() {
+fn detects_briefly_silent_peer_treated_as_down() {
     is_noticed(Mutation::SilenceIsDeath, config(2, &[Kind::Cut], false));
 }
 
-/// The agent that continues an incarnation must know whose answers the lease lacks.
+/// An agent that resumes an incarnation must know which peers have not acknowledged the lease.
 #[test]
-fn a_restart_that_forgets_who_was_silent() {
+fn detects_restart_that_forgets_silent_peers() {
     is_noticed(Mutation::SilenceForgotten, config(2, &[Kind::Cut, Kind::Crash], false));
 }
 
-/// A joining host that misses another one must outlast the lease that rests on its own first reports.
+/// A joining host that does not hear from a peer must wait longer than the lease that is based on its own first
+/// reports.
 #[test]
-fn a_host_that_listens_too_briefly() {
+fn detects_too_short_listening_period() {
     is_noticed(Mutation::ShortListening, config(2, &[Kind::Crash, Kind::Cut], false));
 }

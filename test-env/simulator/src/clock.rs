@@ -1,41 +1,41 @@
-//! True time, and the clocks of the hosts.
+//! Simulated real time and the hosts' local clocks.
 
 use std::time::Duration;
 
 use onemac_core::time::Time;
 
-/// True time in nanoseconds since the world began, for up to four hours. No host can read it.
+/// Real time in nanoseconds since the start of the simulation, valid for up to four hours. Hosts cannot read it.
 pub type At = u64;
 
-/// A millisecond of true time.
+/// One millisecond of real time.
 pub const MS: At = 1_000_000;
 
-/// Converts a duration into true time.
+/// Converts a duration to nanoseconds of real time.
 pub fn nanos(d: Duration) -> At {
     d.as_nanos() as At
 }
 
-/// Clock of a host: it starts at some value, and runs fast or slow.
+/// A host's clock, which has an arbitrary offset and may run fast or slow.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
-    /// Reading at the beginning of the world.
+    /// The clock's reading at the start of the simulation.
     pub origin: u64,
-    /// Deviation from true time, in millionths; positive if the clock is fast.
+    /// Drift from real time in parts per million. Positive if the clock runs fast.
     pub fast_ppm: i64,
 }
 
 impl Clock {
-    /// Returns the clock's reading.
+    /// Returns the clock's reading at real time `at`.
     pub fn read(&self, at: At) -> Time {
         Time(self.origin + at * (1_000_000 + self.fast_ppm).unsigned_abs() / 1_000_000)
     }
 
-    /// Returns the true length of a duration that this clock measures.
+    /// Converts a duration measured by this clock to real time.
     pub fn lasts(&self, d: Duration) -> At {
         self.when(Time(self.origin + nanos(d)))
     }
 
-    /// Returns the first moment at which the clock shows `time` or more.
+    /// Returns the earliest real time at which the clock reads at least `time`.
     pub fn when(&self, time: Time) -> At {
         let passed = time.0.saturating_sub(self.origin);
         passed.saturating_mul(1_000_000).div_ceil((1_000_000 + self.fast_ppm).unsigned_abs())
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_shows_a_time_when_it_says_it_will_and_not_before() {
+    fn deadline_conversion_matches_clock_reading() {
         for fast_ppm in [-30_000, -1, 0, 17, 30_000] {
             let clock = Clock { origin: 12_345, fast_ppm };
             for at in [0, 1, MS, 3_333_333_333, 77 * MS + 1] {

@@ -1,4 +1,4 @@
-//! The parameters of a run, besides its faults.
+//! The parameters of a run, other than its faults.
 
 use std::time::Duration;
 
@@ -10,97 +10,101 @@ use crate::clock::{At, nanos};
 use crate::dice::Dice;
 use crate::name::name;
 
-/// Kind of faults in a run.
+/// The class of faults injected in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Any fault of any host.
+    /// Any fault on any host.
     Wild,
-    /// Only faults of this host, which the others must not notice.
+    /// Faults on this host only, which must not affect the others.
     Lone(usize),
-    /// No faults: an operator is at work.
+    /// No faults, only operator actions.
     Operator,
-    /// No faults of machines or wires but deaths: an admin edits files, gives commands and restarts agents in any order.
+    /// An admin edits files, issues commands and restarts agents in any order. There are no host or network faults
+    /// other than crashes.
     Admin,
-    /// A few faults of hosts and of the router that never heal by themselves, or a power cut after which all hosts boot.
+    /// A few permanent host and router faults, or a power failure after which all hosts boot.
     Lasting,
 }
 
-/// The machine outside the cluster that hosts can probe. No kind replies to ping, which the agent does not use.
+/// The machine outside the cluster that hosts can probe. None of the variants replies to ping, which the agent does not
+/// use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Router {
     /// An ordinary router.
     Plain,
-    /// One that replies to one ARP request a second.
+    /// A router that replies to only one ARP request per second.
     RateLimited,
-    /// There is none. The clients are neighbours, and one of them becomes known when it sends a frame.
+    /// There is no router. The clients are neighbours, and one of them is discovered when it sends a frame.
     None,
 }
 
 /// Parameters of one run.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Number from which the run is derived.
+    /// Seed from which the run is derived.
     pub seed: u64,
     /// Number of hosts.
     pub hosts: usize,
-    /// Slices of each service.
+    /// Number of slices per service.
     pub slices: u32,
-    /// Services of the cluster; the last one is `default`.
+    /// The cluster's services. The last one is `default`.
     pub services: Vec<Service>,
-    /// Timing of the protocol.
+    /// Protocol timing.
     pub timing: Timing,
-    /// Behaviour of a part of the cluster that is cut off.
+    /// How hosts behave when a network partition separates them from the rest of the cluster.
     pub partition: Partition,
-    /// Limit of a clock's deviation from true time, in millionths, to either side.
+    /// Maximum clock drift in either direction, in parts per million.
     pub drift_ppm: u64,
     /// The machine outside the cluster that hosts can probe.
     pub router: Router,
-    /// Whether gossip has a network of its own, besides the service wire.
+    /// Whether gossip uses a dedicated network in addition to the service network.
     pub own_network: bool,
-    /// Least time between two readings of an agent's socket, in milliseconds; zero: it reads each datagram at once. With hundreds
-    /// of hosts the simulator is several times quicker if each reads many datagrams together.
+    /// Minimum interval between reads of an agent's socket, in milliseconds. If zero, each datagram is read
+    /// immediately. With hundreds of hosts, batching reads makes the simulator several times faster.
     pub reads_every_ms: u64,
-    /// Whether an agent on which no slice moves reads frames together after the first one, as the program does.
+    /// Whether an agent with no moving slices batches the frames that follow the first one, as the real binary does.
     pub reads_together: bool,
-    /// Chance, in thousandths, that all connections of a host have ended; the dice are thrown every 20 ms.
+    /// Probability, in thousandths, that all of a host's connections have closed. It is sampled every 20 ms.
     pub connections_end: u64,
-    /// Interval of client frames that reach all hosts, in milliseconds; 0: never.
+    /// Interval between client frames that reach all hosts, in milliseconds, or 0 for no client traffic.
     pub frames_every_ms: u64,
-    /// Whether hosts send delivery probes. For hundreds of hosts each pair would be checked ten times a second.
+    /// Whether hosts send delivery probes. These check every pair of hosts ten times per second, which is expensive
+    /// with hundreds of hosts.
     pub probes: bool,
-    /// Kind of faults.
+    /// The class of faults to inject.
     pub kind: Kind,
-    /// Time for which faults happen, in milliseconds from the beginning.
+    /// Duration of the fault injection phase, in milliseconds from the start of the run.
     pub trouble_ms: u64,
-    /// Rule of the protocol that is left out.
+    /// Protocol rule to disable, if any.
     pub mutation: Option<Mutation>,
 }
 
-/// The largest drift from true time that the protocol's margin covers between two clocks: a sixteenth of the
-/// lease, so 3 % to either side.
+/// Maximum clock drift that the protocol's safety margin covers. The margin allows two clocks to diverge by a sixteenth
+/// of the lease, which is 3 % in either direction.
 pub const DRIFT_MAX_PPM: u64 = 30_000;
 
-/// Returns the true length of a duration that the slowest clock measures.
+/// Converts a duration measured by the slowest possible clock to real time.
 pub fn slowest(d: Duration) -> At {
     nanos(d) * 1_000_000 / (1_000_000 - DRIFT_MAX_PPM)
 }
 
-/// Returns the true length of a duration that the fastest clock measures.
+/// Converts a duration measured by the fastest possible clock to real time.
 pub fn fastest(d: Duration) -> At {
     nanos(d) * 1_000_000 / (1_000_000 + DRIFT_MAX_PPM)
 }
 
-/// Usual value of [`Config::connections_end`].
+/// Default value of [`Config::connections_end`].
 pub const CONNECTIONS_END: u64 = 50;
 
 impl Config {
-    /// Returns whether a host runs the earlier release: it adds nothing to its reports, and takes all others for such hosts. In one
-    /// of 50 runs every second host does.
+    /// Returns whether a host runs the earlier release, which adds no extensions to its reports and assumes that no
+    /// other host does. Every second host runs it in one out of 50 runs.
     pub fn is_earlier_release(&self, host: usize) -> bool {
         self.kind != Kind::Admin && self.seed % 50 == 7 && host as u64 % 2 == self.seed / 50 % 2
     }
 
-    /// Returns the run of a seed. `hosts` and `partition` override the seed's own choice.
+    /// Derives the parameters of a run from a seed. `hosts` and `partition` override the values that the seed would
+    /// select.
     pub fn of_seed(seed: u64, hosts: Option<usize>, partition: Option<Partition>) -> Self {
         if partition.is_none() && Dice::new(seed, 12).chance(100) {
             return Self::of_admin(seed, hosts);
@@ -115,12 +119,14 @@ impl Config {
         }
     }
 
-    /// Returns the admin's run of a seed. Slips need few hosts, and matter most there.
+    /// Derives an admin run from a seed. It uses few hosts, because admin mistakes need no more and do the most harm in
+    /// small clusters.
     pub fn of_admin(seed: u64, hosts: Option<usize>) -> Self {
         let mut dice = Dice::new(seed, 13);
         let mut config =
             Self::of_faults(seed, hosts.or(Some(dice.between(2, 5) as usize)), Some(Partition::Serve));
-        // Its files leave hosts out. And a host that starts alone waits for a frame: without clients nobody need serve.
+        // The admin's config files omit hosts, so services must not list any. Client traffic is required because a host
+        // that starts alone waits for a frame before it serves.
         config.services.iter_mut().for_each(|service| service.hosts.clear());
         (config.kind, config.frames_every_ms) = (Kind::Admin, 100);
         Config {
@@ -129,11 +135,11 @@ impl Config {
         }
     }
 
-    /// Returns the run of a seed without an admin.
+    /// Derives a run without an admin from a seed.
     pub fn of_faults(seed: u64, hosts: Option<usize>, partition: Option<Partition>) -> Self {
         let mut dice = Dice::new(seed, 1);
         let ms = Duration::from_millis;
-        // The default, a fast timing that heals in less than 600 ms, and likely choices of users.
+        // The default timing, a fast one that fails over in under 600 ms, and values that users are likely to choose.
         let (heartbeat, lease) = dice.pick(&[(100, 800), (100, 800), (50, 250), (100, 500), (200, 3000)]);
         // Most real clusters are pairs.
         let mut site = Dice::new(seed, 14);
@@ -177,7 +183,8 @@ impl Config {
         Config { trouble_ms: trouble_ms + self.quiet_ms(), ..self }
     }
 
-    /// Returns the time before the first fault, in milliseconds: the state that must not be lost must exist first.
+    /// Returns the time before the first fault, in milliseconds. It lets the cluster build up the state that it must
+    /// not lose.
     pub fn quiet_ms(&self) -> u64 {
         match self.kind {
             Kind::Wild => 0,
@@ -187,18 +194,18 @@ impl Config {
         }
     }
 
-    /// Returns the time after the last fault within which every slice must have its owner; see `docs/protocol.md`.
+    /// Returns the time after the last fault within which every slice must have an owner again. See `docs/protocol.md`.
     pub fn healing_bound(&self) -> At {
         slowest(self.timing.expiry() * 4 + self.timing.heartbeat * 6)
     }
 
-    /// Returns the same run with a rule left out.
+    /// Returns the same run with a protocol rule disabled.
     pub fn broken(self, rule: Mutation) -> Self {
         Config { mutation: Some(rule), ..self }
     }
 }
 
-/// Returns services, some of them for a part of the hosts, or for one at a time.
+/// Generates services. Some are restricted to a subset of the hosts, or are served by one host at a time.
 fn services(seed: u64, count: u64, hosts: usize) -> Vec<Service> {
     let mut dice = Dice::new(seed, 7);
     let service = |i| {

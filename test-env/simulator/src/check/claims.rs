@@ -7,7 +7,7 @@ use crate::mask::Mask;
 use crate::name::name;
 use crate::world::{Violation, World};
 
-/// Checks that the claims in the agent's core cover the slices that its kernel accepts, once it knows its kernel at all.
+/// Checks that the core's claims cover the slices that the kernel accepts, once the agent knows the kernel's state.
 pub(super) fn check(world: &World, i: usize) -> Result<(), Violation> {
     let host = &world.hosts[i];
     let Some(node) = host.node.as_ref().filter(|_| host.emptied) else { return Ok(()) };
@@ -23,7 +23,7 @@ pub(super) fn check(world: &World, i: usize) -> Result<(), Violation> {
     }
 }
 
-/// Checks the same for a report at the moment of its publication; a host that has left must accept nothing.
+/// Checks the same for a report at the moment it is published. A host that has left must not accept anything.
 pub(super) fn published(world: &World, number: usize, report: &Report) -> Option<Violation> {
     let accepts = world.accepts(number);
     if accepts.is_empty() {

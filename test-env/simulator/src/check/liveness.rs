@@ -1,8 +1,9 @@
-//! Checks that clients are served within a bound whenever they can reach a healthy host, even while faults persist.
+//! Checks that clients are served within a time bound whenever they can reach a healthy host, even while faults
+//! persist.
 //!
-//! The bound runs from the last change: a fault that begins or ends, or an operator's action. Hold-downs do not pause it. It is not
-//! checked while the links between particular hosts are faulty, or while hosts have a faulty kernel or different configs or releases;
-//! `served` covers different configs.
+//! The bound is measured from the last change, which is the start or end of a fault or an operator action. Hold-downs
+//! do not extend it. The check is skipped while links between individual hosts are faulty, or while hosts have a faulty
+//! kernel or run different configs or releases. Different configs are covered by `served`.
 
 use std::time::Duration;
 
@@ -18,16 +19,17 @@ use crate::world::{Host, Violation, World};
 
 #[derive(Debug, Default)]
 pub(super) struct Liveness {
-    /// Time of the last change, or the last time at which all was served that could be.
+    /// Time of the last change, or the last time at which every servable slice was served.
     since: At,
 }
 
-/// Returns the time within which a host notices that its routers reply only to other hosts, and its slices have moved.
+/// Returns the time within which a host must notice that its routers only reply to other hosts, and hand over its
+/// slices.
 pub fn cut_off_bound(config: &Config) -> At {
     slowest(Duration::from_secs(5) + config.timing.heartbeat * 12)
 }
 
-/// Returns the bound while the faults of this world persist.
+/// Returns the time bound that applies under the world's current faults.
 pub fn bound(world: &World) -> At {
     let config = &world.config;
     let agents = || world.hosts.iter().filter_map(|host| Some((host, host.node.as_ref()?)));
@@ -37,7 +39,7 @@ pub fn bound(world: &World) -> At {
         () if host.is_useless() && !host.unplugged => cut_off_bound(config),
         () => 0,
     };
-    // An idle network delays the first client's frame.
+    // On an idle network, the first client frame arrives later.
     config.healing_bound() + config.frames_every_ms * MS + agents().map(more).max().unwrap_or(0)
 }
 
@@ -47,7 +49,7 @@ impl Liveness {
     }
 
     pub(super) fn check(&mut self, world: &World) -> Result<(), Violation> {
-        // No bound is shorter, so most of the time nothing needs to be computed.
+        // Every bound is at least one heartbeat, so the computation can usually be skipped.
         if world.now - self.since < nanos(world.config.timing.heartbeat) {
             return Ok(());
         }
@@ -62,7 +64,7 @@ impl Liveness {
     }
 }
 
-/// Whether the present faults are of the kinds for which the bound holds.
+/// Returns whether the bound applies under the current faults.
 fn is_covered(world: &World) -> bool {
     let agents =
         || world.hosts.iter().filter_map(|host| Some((host.version, host.node.as_ref()?.definition())));
@@ -101,7 +103,7 @@ fn unserved(world: &World) -> Vec<u32> {
         || Partition::Majority.suffices(&cluster, |host| index(host).is_some_and(is_healthy));
     let mut members = world.members(is_healthy);
     members.values_mut().for_each(|member| (member.eligible, member.blind) = (true, false));
-    // Beside a host of release 0.1, drained hosts and those without weight serve no one.
+    // While a host runs release 0.1, drained hosts and hosts with zero weight serve no clients.
     if !(0..world.hosts.len())
         .any(|host| world.config.is_earlier_release(host) && cluster.hosts.contains_key(&name(host)))
     {

@@ -1,5 +1,6 @@
-//! Checks that with `partition: majority` only a side with most of the hosts accepts slices: such a host has news, not older than
-//! a lease, of more hosts than any other side can have.
+//! Checks that with `partition: majority`, only the side that has quorum accepts slices.
+//!
+//! Within the last lease, an accepting host must have heard from more hosts than any other side could have.
 
 use onemac_core::node::Partition;
 
@@ -18,7 +19,8 @@ impl Majority {
     pub(super) fn new(config: &Config) -> Self {
         Majority {
             asked: config.partition == Partition::Majority,
-            // In true time, by the slowest clock, with the delay by which kernels notice the end of a lease.
+            // The lease in real time on the slowest clock, plus the delay with which kernels notice that it has
+            // expired.
             lease: slowest(config.timing.lease) + 12 * MS,
         }
     }
@@ -31,7 +33,7 @@ impl Majority {
         let since = world.now.saturating_sub(self.lease);
         let fresh = |other: usize| other == host || world.knowledge.known(host, other) >= since;
         let count = (0..all).filter(|&h| fresh(h)).count();
-        // Host 0 is the first by name, for there are at most ten.
+        // Host 0 sorts first by name, because there are at most ten hosts.
         if count * 2 > all || count * 2 == all && fresh(0) {
             return Ok(());
         }

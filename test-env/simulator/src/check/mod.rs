@@ -1,4 +1,4 @@
-//! The properties that must hold, one checker a file. Together they observe a world.
+//! Invariant checkers that together observe a simulated world. Each file contains one checker.
 
 mod claims;
 mod fence;
@@ -19,7 +19,7 @@ use crate::fault::Planned;
 use crate::mask::Mask;
 use crate::world::{Excused, Moved, Observer, Violation, World};
 
-/// Checkers of the first phase.
+/// The checkers for the first phase of a run.
 #[derive(Debug, Default)]
 pub struct Checks {
     owners: Owners,

@@ -1,8 +1,9 @@
-//! No flow ever has two owners: no slice is accepted by two kernels at one instant.
+//! Checks that no flow ever has two owners, meaning that no two kernels accept the same slice at the same time.
 //!
-//! With `partition: serve` one exception is made: two hosts may both accept while they are apart, which is while both run and
-//! neither has news of the other, directly or through other hosts ([`crate::knowledge::Knowledge`]). It ends when the first news
-//! has been read and the kernel of its reader has had the time to follow.
+//! There is one exception with `partition: serve`. Two hosts may both accept a slice while they are partitioned,
+//! meaning that both are running and neither has heard from the other, directly or through other hosts (see
+//! [`crate::knowledge::Knowledge`]). The exception ends once one of them has heard from the other and its kernel has
+//! had time to react.
 
 use onemac_core::node::Partition;
 use onemac_core::service::Mode;
@@ -13,17 +14,17 @@ use crate::mask::Mask;
 use crate::name::name;
 use crate::world::{Excused, Violation, World};
 
-/// Checker of double ownership.
+/// Checker for slices that have two owners.
 #[derive(Debug, Default)]
 pub struct Owners {
     excuses: bool,
-    /// Start of the present, excused overlap of two hosts.
+    /// Start of the current tolerated overlap between two hosts.
     overlap: Option<At>,
     excused: Excused,
 }
 
 impl Owners {
-    /// Creates the checker; `partitions` tells whether the run may cut links.
+    /// Creates the checker. `partitions` specifies whether the run may cut links.
     pub fn new(config: &Config, partitions: bool) -> Self {
         Owners {
             excuses: partitions && config.partition == Partition::Serve,
@@ -32,18 +33,18 @@ impl Owners {
         }
     }
 
-    /// Returns the overlaps that a partition excused so far.
+    /// Returns the overlaps that have been tolerated so far because of a partition.
     pub fn excused(&self) -> Excused {
         self.excused
     }
 
-    /// Whether two hosts accept the same slice now, which must be checked again: an overlap begins only where a kernel changes,
-    /// but its excuse can end at any time.
+    /// Returns whether two hosts currently accept the same slice, which requires rechecking. An overlap can only start
+    /// with a kernel change, but it can stop being tolerated at any time.
     pub(super) fn excuses_now(&self) -> bool {
         self.overlap.is_some()
     }
 
-    /// Checks all hosts: a kernel that changes may make another host serve, by the packets that it relays.
+    /// Checks all hosts, because a change in one kernel can make another host serve a slice by relaying packets to it.
     pub(super) fn check(&mut self, world: &World) -> Result<(), Violation> {
         let all = world.hosts.len();
         let accepts: Vec<Mask> = world.serves();
@@ -81,7 +82,7 @@ impl Owners {
         Ok(())
     }
 
-    /// Checks that one host alone serves a service of `mode: single`, whichever slices it has.
+    /// Checks that only one host serves a service with `mode: single`, regardless of which slices it holds.
     fn check_single(&self, world: &World, serves: &[Mask]) -> Result<(), Violation> {
         for (i, service) in world.config.services.iter().enumerate() {
             if !matches!(service.mode, Mode::Single { .. }) {
@@ -107,15 +108,15 @@ impl Owners {
         Ok(())
     }
 
-    /// Whether the hosts that decide that `a` and `b` serve a slice were apart: each host itself if it accepts the slice, else
-    /// the host that relays it.
+    /// Returns whether the hosts responsible for `a` and `b` serving a slice were partitioned from each other. The
+    /// responsible host is the serving host itself if it accepts the slice, and otherwise the host that relays it.
     fn is_excused(&self, world: &World, slice: u32, a: usize, b: usize) -> bool {
         let (for_a, for_b) = (world.deciders(slice, a), world.deciders(slice, b));
         apart(world, &for_a, &for_b)
     }
 }
 
-/// Whether each host of `these` is apart from each of `those`.
+/// Returns whether every host in `these` is partitioned from every host in `those`.
 fn apart(world: &World, these: &[usize], those: &[usize]) -> bool {
     these.iter().all(|&x| those.iter().all(|&y| world.knowledge.is_excused(x, y, world.now)))
 }

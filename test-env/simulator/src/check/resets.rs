@@ -1,12 +1,14 @@
-//! Checks that no living connection is reset: a host that resets unknown connections is sure that no other host has them.
+//! Checks that no live connection is reset. A host may only reset unknown connections if it is certain that no other
+//! host has them.
 //!
-//! An heir is sure of the connections that are not in its kernel's lists: a connection that began after the list is missing in
-//! it.
+//! A successor treats every connection that is not in its kernel's lists as unknown, including one that was opened
+//! after the list was created.
 //!
-//! A connection dies with its host's lease: from then on another host may answer for it. Where two hosts are apart
-//! ([`crate::knowledge::Knowledge`]) neither can know the other's living connections; nor can a kernel that still follows a
-//! decision of that time because the later ones have yet to reach it. Nor can a host know of one whose agent is dead and that
-//! its file does not name.
+//! A connection dies when its host's lease expires, and another host may then respond to its packets. Resets are also
+//! tolerated when a host cannot know about the connection:
+//! - The two hosts are partitioned (see [`crate::knowledge::Knowledge`]).
+//! - The kernel still applies a decision from the time of the partition, because later ones have not reached it yet.
+//! - The connection is on a host whose agent is dead and that is missing from the resetting host's config file.
 
 use onemac_decisions::agent::Agent;
 

@@ -1,4 +1,5 @@
-//! Checks that somebody serves whatever an admin does, and that no cluster begins to serve beside a foreign owner.
+//! Checks that at least one host is serving regardless of what an admin does, and that a cluster never starts serving
+//! while a foreign host owns the VIP.
 
 use onemac_core::report::HostState;
 
@@ -10,9 +11,9 @@ use crate::world::{Host, Violation, World};
 
 #[derive(Debug, Default)]
 pub(super) struct Served {
-    /// Time of the last action, or the last one at which all slices were served, or no host could.
+    /// Time of the last action, or the last time at which all slices were served or no host was able to serve.
     since: At,
-    /// Whether the shared address has been free at some time.
+    /// Whether the VIP has been free of foreign owners at any point.
     was_free: bool,
 }
 

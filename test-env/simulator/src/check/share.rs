@@ -1,8 +1,9 @@
-//! Checks that the fault of one host costs at most its own slices, and those for at most a stated time; and that an operator's
-//! work on a healthy cluster costs no host anything.
+//! Checks that a fault on one host affects only that host's slices, and only for a bounded time, and that operator
+//! actions on a healthy cluster disrupt no host.
 //!
-//! The check covers runs whose faults can all be blamed on one host, or are no faults at all, from the first fault on, if the
-//! cluster was whole by then, until everything heals.
+//! The check applies to runs in which all faults can be attributed to one host or are just operator actions. It is
+//! active from the first fault until all faults heal, provided that the cluster was fully operational when the first
+//! fault occurred.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,44 +21,45 @@ use crate::network::Damage;
 use crate::whole::is_whole;
 use crate::world::{Host, Moved, Violation, World};
 
-/// Kinds of runs that are checked.
+/// Classifies a run for this check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Of {
     /// The run is not checked.
     #[default]
     None,
-    /// All faults are this host's.
+    /// All faults are on this host.
     Lone(usize),
-    /// No host is at fault: an operator is at work.
+    /// There are no faults, only operator actions.
     Operator,
 }
 
-/// Checker of the damage by one host.
+/// Checker that bounds the impact of a single faulty host.
 #[derive(Debug, Default)]
 pub struct Share {
     of: Of,
     /// Whether the check is active.
     armed: bool,
-    /// Hosts that must not lose anything now.
+    /// Hosts that must currently not be disrupted.
     whole: Hosts,
-    /// Number of faults that may cost other hosts their slices; nothing else is checked in such a run.
+    /// Number of faults that may cause other hosts to lose their slices. If there are any, only the number of such
+    /// losses is checked.
     costly: usize,
-    /// Number of times that each host has lost its slices, and whether it has had none since.
+    /// For each host, how often it has lost its slices and whether it has had none since.
     lost: BTreeMap<usize, (usize, bool)>,
-    /// Time of the last beginning or end of a fault.
+    /// When a fault last started or ended.
     stirred: At,
-    /// For each unserved slice, since when it is, and whether it belongs to the faulty host's share.
+    /// For each unserved slice, when it became unserved and whether it belongs to the faulty host's share.
     unserved: Vec<Option<(At, bool)>>,
-    /// Slices that the faulty host was involved with when they were last served, and at first.
+    /// Slices that involved the faulty host when they were last served (`lone`) and when the check started (`first`).
     lone: Mask,
     first: Mask,
-    /// Time for which the faulty host's share may be unserved.
+    /// Maximum time for which the faulty host's share may be unserved.
     bound: At,
-    /// Time for which another slice may be unserved: while it moves between hosts.
+    /// Maximum time for which any other slice may be unserved while it moves between hosts.
     gap: At,
-    /// Whether the operator has requested a move during another one, so that packets may be lost for a moment.
+    /// Whether the operator requested a move while another was in progress, in which case packets may briefly be lost.
     moves_meet: bool,
-    /// Slices that were served without a gap whenever a host could serve them.
+    /// Slices that have been served without interruption whenever a host was able to serve them.
     kept: Mask,
     found: Option<Violation>,
 }
@@ -67,14 +69,15 @@ impl Share {
         let all: Hosts = if config.hosts < 64 { (1 << config.hosts) - 1 } else { Hosts::MAX };
         let culprits = plan.iter().fold(all, |hosts, p| hosts & p.fault.culprits(all));
         let leaves = |p: &Planned| matches!(p.fault, Fault::Leave { .. });
-        // The operator was warned that such a leave takes the majority away.
+        // The operator has been warned that leaving like this causes a loss of quorum.
         let some_leave = plan.iter().filter(|p| leaves(p)).count() > 1;
         // In a pair, the first host alone is the quorum.
         let is_pair = config.hosts == 2;
         let affects_first = |p: &Planned| p.fault.culprits(all) == 1 && (leaves(p) || !p.fault.is_order());
         let silences = config.partition == Partition::Majority
             && (some_leave || is_pair && plan.iter().any(affects_first));
-        // The lease of a host of the earlier release needs the answers of all, however late they are.
+        // A host on the earlier release needs acknowledgements from all peers to renew its lease, however late they
+        // are.
         let needs_all = (0..config.hosts).any(|host| config.is_earlier_release(host))
             && plan.iter().any(|p| matches!(p.fault, Fault::Port { .. }));
         let of = match plan {
@@ -94,7 +97,8 @@ impl Share {
         Share { of, costly, bound, gap, ..Share::default() }
     }
 
-    /// Notes that a fault or an operator's action is about to begin or end. The check starts if the cluster was whole before.
+    /// Records that a fault or operator action is about to start or end. Activates the check if the cluster was fully
+    /// operational until now.
     pub fn stirs(&mut self, world: &World) {
         self.stirred = world.now;
         let is_settled =
@@ -108,12 +112,12 @@ impl Share {
         }
     }
 
-    /// Ends the check when everything heals. Returns whether it was active.
+    /// Deactivates the check when all faults heal, and returns whether it was active.
     pub fn disarm(&mut self) -> bool {
         std::mem::take(&mut self.armed)
     }
 
-    /// Notes that the agent of a host ends, or that another one begins without continuing its incarnation.
+    /// Records that a host's agent has exited, or that a new agent has started without resuming its incarnation.
     pub fn ends(&mut self, host: usize) {
         if self.of == Of::Operator {
             self.whole &= !(1 << host);
@@ -136,10 +140,10 @@ impl Share {
         self.found.get_or_insert(violation);
     }
 
-    /// Checks a decision of an agent.
+    /// Checks an agent's decision.
     pub fn decided(&mut self, host: usize, decision: &Decision, now: At) {
         if matches!(decision, Decision::Outvoted { .. }) {
-            // It hands over what it has, and then waits for the others' definition.
+            // The host hands over its slices and then waits for the other hosts' configuration.
             self.ends(host);
         }
         self.lost.entry(host).or_default().1 &=
@@ -153,7 +157,7 @@ impl Share {
         }
     }
 
-    /// Notes that a host has closed on connections of these slices.
+    /// Records that a host has stopped accepting traffic while it still had connections in these slices.
     pub fn closed(&mut self, host: usize, cut: &Mask, now: At) {
         if self.spares(host) && self.costly == 0 {
             let slices: Vec<u32> = cut.iter().collect();
@@ -161,7 +165,7 @@ impl Share {
         }
     }
 
-    /// Checks the slices: after every change of a kernel where no host is at fault, otherwise at intervals.
+    /// Checks the slices. This happens after every kernel change if no host is faulty, and periodically otherwise.
     pub(super) fn check(&mut self, world: &World, moved: Moved) -> Result<(), Violation> {
         let is_due = moved == Moved::Time || moved != Moved::Nothing && self.of == Of::Operator;
         if !self.armed || !is_due {
@@ -195,7 +199,7 @@ impl Share {
         }
         let touches = self.of_lone().map(|lone| touched(world, lone)).unwrap_or_default();
         self.lone = self.lone.minus(&served).or(&touches.and(&served)).or(&self.first);
-        // A host learns only from others that clients do not reach it.
+        // A host can only learn from its peers that client traffic does not reach it.
         let bound = match self.of_lone().map(|lone| &world.hosts[lone]) {
             Some(h) if h.answers_vanish.is_some() => cut_off_bound(&world.config),
             Some(h) if h.unreached + h.unreached6 > 0 => {
@@ -219,7 +223,7 @@ impl Share {
                 continue;
             }
             let is_lones = self.lone.contains(slice as u32) || touches.contains(slice as u32);
-            // A planned move has no gap.
+            // A planned move must not interrupt service.
             let is_planned = self.of == Of::Operator && !self.moves_meet && self.kept.contains(slice as u32);
             let gap = if is_planned { 0 } else { self.gap };
             let (since, is_lones) = *self.unserved[slice].get_or_insert((world.now, is_lones));
@@ -240,8 +244,8 @@ impl Share {
     }
 }
 
-/// Whether a host of a pair stops receiving, and no dependable machine outside the cluster can tell it that the fault is its own. Its
-/// peer then stands by until the host gives up, which `liveness` checks.
+/// Returns whether one host of a pair stops receiving while there is no dependable machine outside the cluster to show
+/// that the fault is local. Its peer then stands by until the host gives up, which `liveness` checks.
 fn cannot_tell_who_failed(config: &Config, plan: &[Planned]) -> bool {
     let has_witness = match config.router {
         Router::Plain => true,
@@ -251,17 +255,18 @@ fn cannot_tell_who_failed(config: &Config, plan: &[Planned]) -> bool {
     !has_witness && plan.iter().any(|p| matches!(p.fault, Fault::Deaf { .. } | Fault::Port { .. }))
 }
 
-/// Whether a host is more than 0.4 leases late in both directions: its word that it stays aside may come after its notice has
-/// ended, so the others may lose their leases once.
+/// Returns whether a host's frames are delayed by more than 0.4 leases in both directions. Its report that it is held
+/// down may then arrive after its notice period has ended, so the other hosts may lose their leases once.
 fn is_late_both_ways(config: &Config, fault: &Fault) -> bool {
     let is_late =
         |d: &Damage| (d.late_ms + d.jitter_ms + d.burst_ms) * MS > nanos(config.timing.lease) * 2 / 5;
     matches!(fault, Fault::Port { into, out, .. } if is_late(into) && is_late(out))
 }
 
-/// Whether two faults lie within two leases of each other: a host that goes deaf and dies before it can report it costs the
-/// others more than either fault. Or whether a definition follows another one that may not be in force yet. The promises cover
-/// neither.
+/// Returns whether the plan contains one of two cases that the guarantees do not cover:
+/// - Two faults occur within two leases of each other. A host that stops receiving and crashes before it can report
+///   that disrupts the others more than either fault alone.
+/// - A configuration is staged while the previous one may not have taken effect yet.
 fn are_heaped(config: &Config, plan: &[Planned]) -> bool {
     let soon = 2 * nanos(config.timing.lease);
     let is_trouble = |p: &&Planned| !p.fault.is_order() && !matches!(p.fault, Fault::Start { .. });
@@ -276,7 +281,7 @@ fn are_heaped(config: &Config, plan: &[Planned]) -> bool {
         || staged.windows(2).any(|pair| pair[0].1 != pair[1].1 && pair[1].0 < pair[0].0 + soon)
 }
 
-/// Returns the slices that a host is involved with: it accepts them, or they are being handed over from or to it.
+/// Returns the slices that a host accepts or that are being handed over to or from it.
 fn touched(world: &World, host: usize) -> Mask {
     let holds = &world.hosts[host].kernel.holds;
     let mut all = holds.accepted.or(&holds.incoming);
