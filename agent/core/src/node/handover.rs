@@ -1,9 +1,11 @@
-//! Moves slices. The old owner releases first, in its kernel and then in its report; the new owner acquires only by
-//! agreement.
+//! Moves slices between hosts.
 //!
-//! In a planned move the old owner relays, so that at no instant both hosts drop the same packet: see
-//! [`crate::slice_states`]. If the new owner does not get ready in time, or the old one is gone, the move is a plain release
-//! and a plain acquisition, and packets that arrive between the two are lost.
+//! The old owner releases a slice first in its kernel and then in its report. The new owner acquires it only once the
+//! hosts agree.
+//!
+//! In a planned move the old owner relays packets, so that there is no moment at which both hosts drop the same packet
+//! (see [`crate::slice_states`]). If the new owner is not ready in time or the old owner is down, the slice is simply
+//! released and then acquired, and packets that arrive in between are lost.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -17,16 +19,18 @@ use crate::slice_states::{self, ServiceSlices, SliceStates};
 use crate::slices::SliceSet;
 use crate::time::Time;
 
-/// Time for which the old owner goes on relaying a slice after the new owner has taken it. The new owner's kernel remembers
-/// relayed packets for as long (`onemac_rules::RELAYED_FOR`): without the relay it would take another packet with the same
-/// first bytes for a copy.
+/// How long the old owner keeps relaying a slice after the new owner has acquired it.
+///
+/// The new owner's kernel remembers relayed packets for the same time (`onemac_rules::RELAYED_FOR`). Without the relay,
+/// it would mistake another packet with the same leading bytes for a duplicate.
 const RELAY_TAIL: Duration = Duration::from_millis(100);
 
-/// Number of slices of all services together for which a kernel gets ready at once, and the time for each further one.
+/// Total number of slices, across all services, that a kernel can prepare without extra time. Each additional slice
+/// adds `PER_SLICE`.
 const QUICK_SLICES: u32 = 16_384;
 const PER_SLICE: Duration = Duration::from_micros(30);
 
-/// A kernel change on its way.
+/// A kernel change that is in progress.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Pending {
     id: u64,
@@ -35,20 +39,20 @@ pub(super) struct Pending {
     released: u32,
 }
 
-/// Slices of one service in the living peers' reports.
+/// The slices of one service, as reported by the live peers.
 #[derive(Default)]
 struct Others {
     claims: SliceSet,
-    /// Slices that they relay to a third host; these count as claimed by that host.
+    /// Slices that peers relay to a third host. These count as claimed by that host.
     relayed_elsewhere: SliceSet,
-    /// Slices that they relay to us.
+    /// Slices that peers relay to this host.
     relayed_to_us: SliceSet,
-    /// Slices whose connections may live on the peers.
+    /// Slices that may still have connections on peers.
     moving: SliceSet,
 }
 
 impl Node {
-    /// Takes the kernel's answer to a change.
+    /// Handles the result of a kernel change.
     pub(super) fn committed(&mut self, now: Time, change: u64, ok: bool) {
         if self.pending.as_ref().is_none_or(|p| p.id != change) {
             return;
@@ -75,7 +79,7 @@ impl Node {
         self.outbox.tell_all();
     }
 
-    /// Tries a refused change again.
+    /// Retries a change that the kernel rejected.
     pub(super) fn retry(&mut self, now: Time) {
         if self.retry_at.is_some_and(|t| now >= t) {
             self.retry_at = None;
@@ -85,15 +89,15 @@ impl Node {
         }
     }
 
-    /// Time for which a slice stays with its old owner while the new one gets ready. It costs only balance. A host
-    /// blocked by a stale report can acquire one expiry later.
+    /// Returns how long the old owner keeps a slice while the new owner prepares. Waiting only affects load balance. A
+    /// host that is blocked by a stale report can acquire the slice one expiry period later.
     fn patience(&self) -> Duration {
         let slices = self.cluster.services.len() as u32 * self.cluster.slices;
         self.expiry() * 3 / 2 + PER_SLICE * slices.saturating_sub(QUICK_SLICES)
     }
 
-    /// Releases and acquires slices as far as the view, the agreement and the others' claims allow. Agreement counts only while
-    /// it is `backed` by the answers that prove our lease.
+    /// Releases and acquires slices as far as the view, the agreement and the peers' claims allow. Agreement only
+    /// counts while it is `backed` by the acknowledgements that justify our lease.
     pub(super) fn hand_over(&mut self, now: Time, view_lasts: bool, backed: bool) {
         self.retry(now);
         let agreed = self.everyone_agrees() && backed || self.broken(Broken::NoAgreement);
@@ -132,35 +136,37 @@ impl Node {
         if self.refused || target != self.held {
             self.apply(target);
         } else if self.agreed && self.gives_nothing_away() {
-            // No slice waits for a new owner, and none will before the next agreement.
+            // No slice is waiting for a new owner, and none will be until the next agreement.
             self.patient_until = None;
         }
         self.ask_for_lists(now);
     }
 
-    /// Whether every living host has reported its connections. After a restart an agent knows the hosts of its view alone; a
-    /// host that leaves may have connections, and not be among them.
+    /// Returns whether every live host has reported its connections.
+    ///
+    /// After a restart the agent only knows the hosts in its view. A leaving host may have connections without being
+    /// one of them.
     pub(super) fn knows_all_movers(&self) -> bool {
         self.agreed && !self.has_resumed_within(self.timing.silence())
     }
 
-    /// Ends the relay of taken slices after [`RELAY_TAIL`].
+    /// Stops relaying slices [`RELAY_TAIL`] after their new owner has acquired them.
     fn end_relays(&mut self, now: Time) {
         match self.relay_until {
             _ if self.handed.values().all(SliceSet::is_empty) => self.relay_until = None,
             None => self.relay_until = Some(now + RELAY_TAIL),
-            // `until` stays in the past until the kernel has ended the relay.
+            // `until` remains in the past until the kernel has stopped relaying.
             Some(until) if now >= until => self.moves_stale = true,
             Some(_) => {}
         }
     }
 
-    /// Whether slices are still relayed after their new owner has taken them.
+    /// Returns whether slices are still being relayed after their new owner has acquired them.
     fn relays_on(&self) -> bool {
         self.relay_until.is_some_and(|until| self.last_step < until)
     }
 
-    /// Records slices that we relay and that another host claims: from now on we do not decide about them any more.
+    /// Records which of our relayed slices another host now claims. This host makes no further decisions about them.
     pub(super) fn note_takers(&mut self, report: &Report) {
         for (service, held) in &self.held {
             let taken = held.all_relaying().and(of(&report.claims, service));
@@ -174,17 +180,18 @@ impl Node {
         if self.broken(Broken::HandedForgotten) { SliceSet::new() } else { of(&self.handed, service).clone() }
     }
 
-    /// The wanted slice states of `service`.
+    /// Computes the desired slice states for `service`.
     pub(super) fn target(&self, service: &str, may_acquire: bool) -> ServiceSlices {
         let none = ServiceSlices::default();
         let held = self.held.get(service).unwrap_or(&none);
         let others = self.others(service);
-        // A slice that another host serves too is given up at once, even if it is ours: two owners harm more than none,
-        // and agreement will settle it.
+        // Immediately release any slice that another host also serves, even if it is assigned to us. Two owners are
+        // worse than none, and the next agreement resolves the conflict.
         let served = others.claims.or(&others.relayed_elsewhere);
         let accepted = if self.yields() { SliceSet::new() } else { held.accepted.minus(&served) };
         let mut next = ServiceSlices { accepted, ..ServiceSlices::default() };
-        // Packets that another host relays to us must be accepted. Until all agree, a relay may begin because we reported ready.
+        // Packets that another host relays to us must be accepted. Until all hosts agree, a peer may start relaying
+        // because we reported that we were ready.
         next.incoming = held.incoming.clone();
         if self.agreed {
             next.incoming = next.incoming.and(&others.relayed_to_us);
@@ -198,7 +205,7 @@ impl Node {
             }
         }
         self.keep_relaying(service, held, &mut next);
-        // Packets that another host relays to us are relayed too, while we relay the slice.
+        // While we relay a slice, we also forward the packets that another host relays to us for it.
         next.incoming = next.incoming.minus(&next.accepted).minus(&next.all_relaying());
         next.taking = next.accepted.and(&others.relayed_to_us);
         if self.connections.follows(service) {
@@ -214,11 +221,11 @@ impl Node {
         next
     }
 
-    /// Decides about slices that are no longer ours: relayed if their owner is ready, kept for a while if
-    /// it may get ready, released otherwise.
+    /// Decides what to do with slices that are no longer assigned to this host. A slice is relayed if its new owner is
+    /// ready, kept for a while if the owner may still become ready, and released otherwise.
     ///
-    /// This includes slices that we relay and no host claims: by the agreement, the host that we relay to does not
-    /// take them any more.
+    /// This includes slices that we relay and that no host claims, because the agreement shows that the relay target
+    /// will no longer acquire them.
     fn send_off(
         &self,
         service: &str,
@@ -243,7 +250,7 @@ impl Node {
         }
     }
 
-    /// Goes on relaying to hosts that are ready, until the view names another owner.
+    /// Keeps relaying to hosts that are ready, until the view assigns the slice to a different owner.
     fn keep_relaying(&self, service: &str, held: &ServiceSlices, next: &mut ServiceSlices) {
         let table = self.table(service).filter(|_| self.agreed && self.patient_until.is_none());
         let handed = self.handed(service);
@@ -253,7 +260,7 @@ impl Node {
             for slice in open.iter() {
                 let still_theirs = table.is_none_or(|t| t.owner(slice) == Some(to.as_str()));
                 let ready = of(&peer.report.ready, service).contains(slice);
-                // A host that reports the slice as both claimed and ready still waits for its kernel.
+                // A host that reports the slice as both claimed and ready is still waiting for its kernel.
                 let on = match handed.contains(slice) {
                     true => of(&peer.report.claims, service).contains(slice) && (ready || self.relays_on()),
                     false => still_theirs && ready,
@@ -265,7 +272,7 @@ impl Node {
         }
     }
 
-    /// Our slices by the tables.
+    /// Returns the slices that the ownership tables assign to this host.
     pub(super) fn mine(&self, service: &str) -> SliceSet {
         self.table(service)
             .filter(|_| !self.yields())
@@ -273,7 +280,7 @@ impl Node {
             .unwrap_or_default()
     }
 
-    /// Whether this host keeps all its slices by the tables.
+    /// Returns whether the ownership tables let this host keep all of its slices.
     fn gives_nothing_away(&self) -> bool {
         let stays = |(service, held): (&String, &ServiceSlices)| {
             held.all_relaying().is_empty() && held.accepted.minus(&self.mine(service)).is_empty()
@@ -281,7 +288,7 @@ impl Node {
         self.held.iter().all(stays)
     }
 
-    /// Slices in the reports of hosts that may still be alive, whatever view or definition they have.
+    /// Collects the slices reported by all hosts that may still be alive, regardless of their view or config.
     fn others(&self, service: &str) -> Others {
         let mut all = Others::default();
         for report in self.peers.values().filter(|p| p.alive).map(|p| &p.report) {
@@ -298,7 +305,7 @@ impl Node {
         all
     }
 
-    /// Whether every slice is claimed by a living host other than us, or has no eligible owner.
+    /// Returns whether every slice is either claimed by a live peer or has no eligible owner.
     pub(super) fn all_claimed(&self) -> bool {
         self.tables.present().into_iter().flatten().all(|(service, table)| {
             let others = self.others(service).claims;
@@ -306,8 +313,8 @@ impl Node {
         })
     }
 
-    /// Slice states that keep only the connections that an earlier incarnation, or this one until now, may have left in
-    /// the kernel.
+    /// Returns slice states that keep only the established connections that this or an earlier incarnation may have
+    /// left in the kernel.
     pub(super) fn only_connections(&self) -> SliceStates {
         let keep = |(service, held): (&String, &ServiceSlices)| {
             let moving = held.accepted.or(&held.connections());
@@ -317,8 +324,8 @@ impl Node {
         self.held.iter().map(keep).collect()
     }
 
-    /// Asks the kernel for a change. New slices count as held from now on, released ones until the kernel has
-    /// answered.
+    /// Requests a kernel change. Newly acquired slices count as held immediately, and released slices count as held
+    /// until the kernel confirms the change.
     pub(super) fn apply(&mut self, target: SliceStates) {
         let none = ServiceSlices::default();
         let (mut acquired, mut given_up) = (0, Claims::new());
@@ -339,7 +346,7 @@ impl Node {
             }
         }
         if acquired > 0 {
-            // Hosts that relay to us must know before the kernel has answered: this host may stop meanwhile.
+            // Notify hosts that relay to us before the kernel confirms, because this host may stop in the meantime.
             self.outbox.tell_all();
         }
         let released = given_up.values().map(SliceSet::len).sum();
@@ -356,7 +363,7 @@ impl Node {
     }
 }
 
-/// Slices that this host's kernel may relay, by the host that receives them.
+/// Returns the slices that this host's kernel may be relaying, keyed by the receiving host.
 pub(super) fn relayed(held: &SliceStates) -> BTreeMap<String, Claims> {
     let mut by_host: BTreeMap<String, Claims> = BTreeMap::new();
     for (service, of_service) in held {

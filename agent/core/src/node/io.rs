@@ -1,4 +1,4 @@
-//! Inputs and actions of a host's core.
+//! Inputs and actions of the node state machine.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -13,185 +13,192 @@ use crate::sight::Sight;
 use crate::slice_states::SliceStates;
 use crate::time::Time;
 
-/// An input of the core.
+/// An input to the state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
     /// Time has passed.
     Tick,
-    /// Authenticated reports have come in, by gossip or directly. Give reports that waited together in one input: then one
-    /// report answers them all.
+    /// Authenticated reports were received, either directly or by gossip. Pass reports that were queued together as a
+    /// single input, so that one report acknowledges them all.
     Heard(Vec<Heard>),
-    /// A datagram that carries our heartbeat has left the host.
+    /// A datagram carrying our heartbeat was sent.
     Sent {
-        /// Time read before the datagram was handed to the kernel.
+        /// The time just before the datagram was passed to the kernel.
         at: Time,
     },
-    /// The kernel has answered the change with this number.
+    /// The kernel has finished processing a change.
     Committed {
         /// [`Change::id`] of the change.
         change: u64,
         /// Whether the kernel now holds exactly [`Change::slices`].
         ok: bool,
     },
-    /// A datagram from the address of this configured host failed authentication. Once in
-    /// [`UNAUTHENTICATED_INTERVAL`](super::UNAUTHENTICATED_INTERVAL) is enough.
+    /// A datagram from the address of a configured host failed authentication. It is enough to report this once per
+    /// [`UNAUTHENTICATED_INTERVAL`](super::UNAUTHENTICATED_INTERVAL).
     Unauthenticated {
-        /// The host with this address by the definition.
+        /// The host that has this address in the config.
         host: String,
     },
-    /// A configured host serves with another secret. Once in [`UNAUTHENTICATED_INTERVAL`](super::UNAUTHENTICATED_INTERVAL) is
-    /// enough.
+    /// A configured host is serving with a different secret. It is enough to report this once per
+    /// [`UNAUTHENTICATED_INTERVAL`](super::UNAUTHENTICATED_INTERVAL).
     ServesApart {
         /// The host.
         host: String,
     },
-    /// A genuine report of a configured host has come in that only another version of the protocol can read.
+    /// An authentic report was received from a configured host, but it uses a protocol version that we cannot decode.
     OtherVersion {
         /// The host.
         host: String,
-        /// Number of the report.
+        /// The report's stamp.
         stamp: Stamp,
-        /// The host's part in serving.
+        /// The host's serving role.
         part: Part,
-        /// Whether the host's version is later than ours.
+        /// Whether the host's version is newer than ours.
         newer: bool,
     },
-    /// The path of clients' packets to this host is interrupted or whole again. It is whole while the service device has a
-    /// carrier, and rules, devices and addresses are as wanted. It counts as whole until this input says otherwise, so a
-    /// caller that does not watch it need not give any.
+    /// The path that client packets take to this host went down or came back up.
+    ///
+    /// The path is up while the service interface has a carrier and the rules, interfaces and addresses are in the
+    /// desired state. It is assumed to be up until this input says otherwise, so a caller that does not monitor it can
+    /// omit this input.
     Link {
-        /// Whether the path is whole.
+        /// Whether the path is up.
         up: bool,
     },
-    /// The operator wants this host to leave in order.
+    /// The operator asked this host to leave gracefully.
     Leave,
-    /// The operator drains one service on this host, or all.
+    /// The operator drained one or all services on this host.
     Drain {
-        /// The service; `None`: all.
+        /// The service, or `None` for all services.
         service: Option<String>,
     },
-    /// The operator resumes one service on this host, or all; with all, a host that leaves stays.
+    /// The operator resumed one or all services on this host. Resuming all services also cancels a leave in progress.
     Resume {
-        /// The service; `None`: all.
+        /// The service, or `None` for all services.
         service: Option<String>,
     },
-    /// The health check of a service on this host has a result, or none yet. A service without this input counts as healthy.
+    /// Reports the health check status of a service on this host, which may be that there is no result yet. A service
+    /// is considered healthy until this input is given.
     Health {
         /// The service.
         service: String,
-        /// Reason why the service is unhealthy; `None`: it is healthy.
+        /// The reason why the service is unhealthy, or `None` if it is healthy.
         ill: Option<String>,
     },
-    /// The delivery probes that arrive here have changed. A caller without probes need not give this input.
+    /// The set of delivery probes that reach this host has changed. A caller that does not use probes can omit this
+    /// input.
     Sight(Sight),
-    /// The operator gives this host another weight, 0..=100.
+    /// The operator set this host's weight, in the range 0..=100.
     Weight(u8),
-    /// The operator has another definition for this host. It comes into force when every living host has it. It replaces
-    /// a definition that still waits; the present definition only cancels that one.
+    /// The operator supplied a new config for this host. It takes effect once every live host has it, and replaces any
+    /// config that is already staged. Staging the current config just cancels the staged one.
     Stage(Box<Staged>),
-    /// A conntrack scan has ended.
+    /// A conntrack scan has finished.
     Scanned(ConntrackScan),
-    /// An answer to [`Action::AskForConnections`]: another host has listed its connections of these slices, and the caller
-    /// keeps the list for the kernel.
+    /// The response to [`Action::AskForConnections`]. Another host has listed its connections in these slices, and the
+    /// caller has stored the list for the kernel.
     Listed {
-        /// The host that made the list.
+        /// The host that sent the list.
         host: String,
-        /// The request that the list answers.
+        /// Identifies the request that the list responds to.
         round: Stamp,
-        /// The slices that the list covers, each with all its connections on that host.
+        /// The slices for which the list contains all of that host's connections.
         slices: Claims,
     },
-    /// The MAC address of the service device, to which other hosts relay.
+    /// The MAC address of the service interface, to which other hosts relay packets.
     Mac([u8; 6]),
-    /// The service device has received frames of others since the last input of this kind: once a heartbeat is enough.
-    /// A caller that does not watch the device gives this input at every heartbeat.
+    /// The service interface has received frames from other machines since this input was last given. Once per
+    /// heartbeat is enough. A caller that does not monitor the interface should give this input on every heartbeat.
     Frame,
-    /// The kernel's lease certainly runs until this instant, which was read back after a renewal.
+    /// The lease expiry was read back from the kernel after a renewal, so the lease is known to last until this time.
     Renewed {
-        /// The instant, on this host's monotonic clock.
+        /// The expiry time, on this host's monotonic clock.
         until: Time,
     },
-    /// Facts that another host adds to its reports, from the next report on. Only if they have changed.
+    /// Additional fields that another host attaches to its reports. They apply from its next report onwards, and are
+    /// only passed in when they change.
     More {
         /// The host.
         host: String,
-        /// The facts.
+        /// The additional fields.
         more: More,
     },
-    /// This host's findings on the service wire, if they have changed.
+    /// This host's probe results for the service network have changed.
     Findings(Box<Findings>),
-    /// Whether a machine answers for a shared address, if that has changed. A joining host waits while one does and no host of
-    /// its cluster is heard to serve. A caller that does not query the addresses need not give this input.
+    /// Another machine started or stopped replying to probes for a VIP.
+    ///
+    /// A joining host waits while a machine replies and no host in its own cluster is known to be serving. A caller
+    /// that does not probe the VIPs can omit this input.
     Answered {
-        /// The machine's MAC address.
+        /// The MAC address of the replying machine, if there is one.
         by: Option<[u8; 6]>,
     },
-    /// Whether this host's own network path works; `None` if that is unknown. Wanted while
-    /// [`Node::wants_answers`](super::Node::wants_answers).
+    /// Whether this host's own network path works, or `None` if that is unknown. This input is needed while
+    /// [`Node::wants_answers`](super::Node::wants_answers) returns true.
     Reached(Option<bool>),
-    /// A host's [`Extras`] have changed. They apply from its next report on.
+    /// A host's [`Extras`] have changed. They apply from its next report onwards.
     Extras {
-        /// The host; it may be this one.
+        /// The host, which may be this one.
         host: String,
         /// The new values.
         extras: Extras,
     },
-    // Recordings store an input's position in this list, so append new ones.
+    // Recordings identify inputs by their position in this enum, so add new variants at the end.
 }
 
 /// An action for the caller. Actions must be carried out in the order in which they are returned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
-    /// Hand the report to gossip, and send it to `to` directly, now.
+    /// Pass the report to the gossip layer, and immediately send it directly to `to`.
     Publish {
         /// This host's report.
         report: Box<Report>,
-        /// Hosts that get the report directly.
+        /// The hosts to send the report to directly.
         to: Recipients,
     },
-    /// Bring the kernel into exactly this state, then answer with [`Input::Committed`].
+    /// Put the kernel into exactly this state, then respond with [`Input::Committed`].
     Apply(Change),
-    /// Set the end of the kernel's lease.
+    /// Set the expiry time of the kernel's lease.
     Renew {
-        /// The instant, on this host's monotonic clock.
+        /// The expiry time, on this host's monotonic clock.
         lease_until: Time,
     },
-    /// Ask a host for a list of its connections of these slices, as clients' addresses and ports. The answer is
-    /// [`Input::Listed`], possibly in pieces. If none comes, the core asks again.
+    /// Request a list of a host's connections in these slices, as client addresses and ports. The response is
+    /// [`Input::Listed`], possibly in several parts. The core repeats the request if there is no response.
     AskForConnections {
-        /// The host to ask.
+        /// The host to send the request to.
         host: String,
-        /// Number of the request ([`super::Node::list_round`]), repeated in the answer.
+        /// The request ID ([`super::Node::list_round`]), which is echoed in the response.
         round: Stamp,
         /// The slices to list.
         slices: Claims,
     },
-    /// Save this for the next agent on this boot, before any further action.
+    /// Save this checkpoint for the next agent during this boot, before executing any further action.
     SaveCheckpoint(Option<Box<Checkpoint>>),
-    /// Another definition is in force.
+    /// A new config has taken effect.
     DefinitionInForce(Box<Staged>),
-    /// Tell the operator about an event.
+    /// Report an event to the operator.
     Note(Event),
-    /// End the agent: everything has been handed over.
+    /// Terminate the agent, because everything has been handed over.
     Stop,
 }
 
-/// Direct recipients of a report. Gossip reaches the hosts that we cannot.
+/// The direct recipients of a report. Hosts that we cannot reach directly receive it by gossip.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Recipients {
-    /// One host, which waits for our report.
+    /// A single host that is waiting for our report.
     One(String),
     /// All configured hosts.
     All,
 }
 
-/// A wanted kernel state.
+/// A desired kernel state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// Number of the change, repeated in the answer.
+    /// The change ID, which is echoed in the response.
     pub id: u64,
-    /// The complete states of all slices, not a difference.
+    /// The complete state of all slices, rather than a delta.
     pub slices: SliceStates,
-    /// End of the lease; `None`: there is no lease, and the kernel accepts nothing.
+    /// When the lease expires. `None` means that there is no lease, so the kernel accepts nothing.
     pub lease_until: Option<Time>,
 }

@@ -1,17 +1,18 @@
-//! The lease: the time for which the kernel may go on accepting without its agent.
+//! The lease, which limits how long the kernel may keep accepting traffic without its agent.
 //!
-//! A peer gives us up an expiry after it last heard us, or after it began to listen. So the lease must start
-//! no later than that moment. It starts when we published a report that the peer has answered. The lease
-//! depends on the agent's own report, never on the kernel's answer.
+//! A peer declares us down one expiry period after it last heard from us, or after it started listening, so the lease
+//! must start no later than that. It starts at the time when we published a report that the peer has acknowledged. The
+//! lease is based on the agent's own report, never on the kernel's response.
 //!
-//! With [`Partition::Serve`] the lease needs the answers of a majority, and of each peer that may take over without one: a peer
-//! that reports that it hears none, or whose release knows no majority. A host without a majority needs an answer of every living
-//! peer that was heard within half a lease. A peer that is silent for longer is dead, or cut off in both directions: that is a
-//! partition, in which each side serves. A peer that is heard and does not answer may be about to take over: the lease ends
-//! before it does.
+//! With [`Partition::Serve`], the lease requires acknowledgements from a majority, and from every peer that may take
+//! over without a majority. These are the peers that report having no majority, and those whose release does not
+//! support majorities. A host without a majority needs an acknowledgement from every live peer that it has heard from
+//! within half a lease. A peer that has been silent for longer is either down or cut off in both directions. The latter
+//! is a network partition, in which each side serves. A peer that we hear from but that does not acknowledge us may be
+//! about to take over, so the lease expires before it can.
 //!
-//! With [`Partition::Majority`] the lease needs the answers of enough hosts to serve without the others,
-//! and no peer is left out because it is silent.
+//! With [`Partition::Majority`], the lease requires acknowledgements from enough hosts to serve without the others, and
+//! no peer is excluded for being silent.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -24,19 +25,19 @@ use super::{Action, Broken, Node, Partition};
 use crate::report::{HostState, Part};
 use crate::time::Time;
 
-/// Our own heartbeats and the kernel's lease.
+/// Tracks this host's heartbeats and the kernel's lease.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Lease {
-    /// When the last datagram with a heartbeat left.
+    /// When the last heartbeat datagram was sent.
     last_sent: Option<Time>,
-    /// Numbers of our recent reports, with the time when each was published; no older than a lease, so at most as
-    /// many as we publish in that time.
+    /// Sequence numbers and publication times of our recent reports. Entries older than one lease are dropped, which
+    /// bounds the length.
     pub(super) published: VecDeque<(u64, Time)>,
-    /// The number of the first report that this agent has published in this incarnation.
+    /// Sequence number of the first report that this agent published in this incarnation.
     pub(super) first: Option<u64>,
-    /// The end of the lease that the kernel was last given.
+    /// The lease expiry time most recently sent to the kernel.
     pub(super) granted: Option<Time>,
-    /// The end of the lease that the kernel is known to have.
+    /// The lease expiry time that the kernel has confirmed.
     pub(super) confirmed: Option<Time>,
 }
 
@@ -45,7 +46,7 @@ impl Lease {
         self.last_sent = self.last_sent.max(Some(at));
     }
 
-    /// Takes the end that was read back from the kernel, unless an earlier incarnation asked for it.
+    /// Records the expiry time read back from the kernel, unless the renewal was requested by an earlier incarnation.
     pub(super) fn renewed(&mut self, until: Time) {
         self.confirmed = self.granted.map(|_| until);
     }
@@ -58,8 +59,10 @@ impl Lease {
         self.first = self.first.or(Some(seq));
     }
 
-    /// When report `seq` was published; the origin of time if that is longer ago than a lease; `None` if this agent did not
-    /// publish it in this incarnation.
+    /// Returns when report `seq` was published.
+    ///
+    /// Returns time zero if that was more than a lease ago, and `None` if this agent did not publish the report in this
+    /// incarnation.
     pub(super) fn time_of(&self, seq: u64) -> Option<Time> {
         let known =
             self.published.binary_search_by_key(&seq, |&(s, _)| s).ok().and_then(|i| self.published.get(i));
@@ -69,10 +72,13 @@ impl Lease {
 }
 
 impl Node {
-    /// Gives the kernel another end of the lease if the answers allow or demand it. Many datagrams may
-    /// carry one heartbeat, so half a heartbeat's gain is waited for, unless the lease ends within a heartbeat.
+    /// Updates the kernel's lease if the acknowledgements allow or require it.
     ///
-    /// Returns false if a host needs a lease and the answers prove none: with [`Partition::Majority`], too few count.
+    /// One heartbeat may be carried by many datagrams, so the lease is only extended once it would gain half a
+    /// heartbeat interval, unless it expires within one interval.
+    ///
+    /// Returns false if the host needs a lease but the acknowledgements do not justify one. With
+    /// [`Partition::Majority`], this happens when too few of them count.
     pub(super) fn renew_lease(&mut self, now: Time) -> bool {
         if !self.serves() {
             return true;
@@ -89,14 +95,14 @@ impl Node {
             self.lease.granted = Some(until);
             self.lease.confirmed = self.lease.confirmed.or(Some(until));
             self.moves_stale |= granted.is_none();
-            // The next agent must know the silent peers that this lease ignores.
+            // The next agent must know which silent peers this lease ignores.
             self.save_checkpoint();
             self.actions.push_back(Action::Renew { lease_until: until });
         }
         true
     }
 
-    /// The end of the lease that the answers prove.
+    /// Returns the latest lease expiry time that the acknowledgements justify.
     pub(super) fn provable_lease(&self, now: Time) -> Option<Time> {
         match self.partition {
             Partition::Serve => self.until_all_may_miss_us(now).max(self.until_a_majority_may_miss_us(now)),
@@ -104,13 +110,13 @@ impl Node {
         }
     }
 
-    /// Whether the kernel's lease has run out. Such a lease is never renewed, not even by a host that has no
-    /// slices yet: another host may be taking over at this moment.
+    /// Returns whether the kernel's lease has expired. An expired lease is never renewed, even on a host that has no
+    /// slices yet, because another host may already be taking over.
     pub(super) fn lease_lapsed(&self, now: Time) -> bool {
         self.lease_end().is_some_and(|until| now >= until)
     }
 
-    /// The known end of the kernel's lease. A renewal that the kernel has not confirmed does not count.
+    /// Returns when the kernel's lease is known to expire. Renewals that the kernel has not confirmed are ignored.
     pub(super) fn lease_end(&self) -> Option<Time> {
         let confirmed = match self.broken(Broken::RenewalsUnconfirmed) {
             true => self.lease.granted,
@@ -119,13 +125,14 @@ impl Node {
         self.lease.granted.min(confirmed).filter(|_| self.serves())
     }
 
-    /// The end of the lease by the answers of every living peer.
+    /// Returns the lease expiry time justified by the acknowledgements of all live peers.
     fn until_all_may_miss_us(&self, now: Time) -> Option<Time> {
         let latest = self.lease.last_sent? + self.timing.lease;
         self.until_they_may_miss_us(now, latest, |_| true, |p| self.proven_by(p))
     }
 
-    /// The end of the lease by the answers of a majority, and of those that may take over without one.
+    /// Returns the lease expiry time justified by the acknowledgements of a majority and of the peers that may take
+    /// over without one.
     fn until_a_majority_may_miss_us(&self, now: Time) -> Option<Time> {
         let heeds =
             |p: &Peer| !self.broken(Broken::LoneHostsUnheeded) && self.may_take_over_without_majority(p);
@@ -142,7 +149,7 @@ impl Node {
     ) -> Option<Time> {
         self.peers.values().try_fold(latest, |until, peer| {
             let end = proven_by(peer).or(self.unproven(now, peer));
-            // Most ends change nothing, whoever counts.
+            // Compare the times first, because most peers do not shorten the lease whether they count or not.
             let matters = end.is_none_or(|end| end < until) && they(peer) && self.counts(peer, now);
             if matters { end } else { Some(until) }
         })
@@ -153,22 +160,26 @@ impl Node {
         peer.report.candidate || joins || self.speaks(&peer.report.host) < 8
     }
 
-    /// Time until which a peer that has answered does not take over. `None` if it has not answered yet, or has forgotten
-    /// us: then it listens for long enough.
+    /// Returns the earliest time at which a peer that has acknowledged us may take over.
+    ///
+    /// Returns `None` if the peer has not acknowledged us yet or has forgotten us, in which case its listening period
+    /// is long enough.
     fn proven_by(&self, peer: &Peer) -> Option<Time> {
         Some(peer.basis.filter(|_| peer.answered.is_some())? + self.timing.lease)
     }
 
-    /// Time until which a peer does not take over from a majority.
+    /// Returns the earliest time at which a peer may take over from a majority.
     fn proven_to_a_majority_by(&self, peer: &Peer) -> Option<Time> {
-        // For a time that is longer than a lease by two heartbeats.
+        // This margin covers a period that is two heartbeats longer than a lease.
         let margin = self.timing.margin() + self.timing.heartbeat / 8;
         self.proven_by(peer).max(self.takes_over_alone_at(peer).map(|at| at - margin))
     }
 
-    /// Time until which a peer without an answer does not take over. It listens for longer than the lease runs, unless it
-    /// reports that it has listened for an expiry already, or even serves and has never heard us. A report restored from the
-    /// last agent's checkpoint has no view, and does not count as the peer's own.
+    /// Returns the earliest time at which a peer that has not acknowledged us may take over.
+    ///
+    /// Such a peer listens for longer than the lease lasts, unless it reports that it has already listened for an
+    /// expiry period, or it is already serving and has never heard from us. A report restored from the previous agent's
+    /// checkpoint has no view and is not treated as coming from the peer.
     fn unproven(&self, now: Time, peer: &Peer) -> Option<Time> {
         let has_answered = peer.answered.is_some() || peer.basis.is_some();
         let serves_alone = !has_answered && peer.report.view.is_some() && peer.report.part() == Part::Serves;
@@ -176,24 +187,26 @@ impl Node {
         self.lease.granted.map(|granted| if soon { granted.min(now) } else { granted })
     }
 
-    /// Whether a peer may take over from us before we hear of it.
+    /// Returns whether a peer could take over from us before we learn of it.
     fn counts(&self, peer: &Peer, now: Time) -> bool {
         let silence = match self.broken(Broken::SilenceIsDeath) {
             true => self.timing.heartbeat,
             false => self.timing.silence(),
         };
         let may_take_over = peer.alive && (!peer.report.deaf || self.broken(Broken::DeafAwaited));
-        // If the peer would have taken over before it was heard again, its first report may come from a host that has died since.
-        // It may have heard us for a heartbeat or two longer than it could tell us.
+        // If the peer would have taken over before we heard from it again, its first report may come from a host that
+        // has since failed. It may have kept receiving our reports for a heartbeat or two after its last
+        // acknowledgement got through.
         let would_have = self.timing.expiry() + self.timing.heartbeat * 2;
         let late = peer.basis.is_none_or(|basis| peer.back >= basis + would_have);
         let speaks = !late || peer.heard.since(peer.back) >= self.timing.heartbeat / 2;
         may_take_over && speaks && now.since(peer.heard) < silence && !self.broken(Broken::NoAcknowledgements)
     }
 
-    /// The end of the lease by the answers of the hosts that suffice to serve without the others. A host
-    /// counts once it has answered without a gap for an expiry: by then no host can still rely on its reports
-    /// from before it heard us.
+    /// Returns the lease expiry time justified by the acknowledgements of enough hosts to serve without the others.
+    ///
+    /// A host counts only after it has acknowledged us continuously for an expiry period. By then, no host can still be
+    /// relying on reports that it sent before it heard from us.
     fn until_most_may_miss_us(&self, now: Time) -> Option<Time> {
         let sent = self.lease.last_sent? + self.timing.lease;
         let end_by = |peer: &Peer| {
@@ -203,7 +216,7 @@ impl Node {
         };
         let hosts = &self.cluster.hosts;
         let first = hosts.keys().next().filter(|_| self.partition == Partition::Majority);
-        // The ends by each host's answers, the latest first, and whether it is the first host by name.
+        // Collect the expiry time justified by each host, latest first, and whether that host is the first by name.
         let peers = self.configured().filter_map(|p| Some((end_by(p)?, first == Some(&p.report.host))));
         let own = hosts.contains_key(&self.me).then(|| (sent, first == Some(&self.me)));
         let mut ends: Vec<(Time, bool)> = peers.chain(own).collect();

@@ -1,7 +1,8 @@
-//! Leaving: a host hands its slices over, waits for its connections, and ends, or begins anew.
+//! Graceful leave: a host hands over its slices, waits for its connections to close, and then exits or rejoins.
 //!
-//! A host does not wait for others that leave as well: if no other host stays, it ends soon. It serves until then, and leaves its
-//! kernel to the lease, as a crash does: an agent that is back in time goes on.
+//! A host does not wait for peers that are also leaving, so it exits soon if no other host remains. It keeps serving
+//! until then and lets the kernel's lease run out, as after a crash. An agent that comes back in time can therefore
+//! resume.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -15,29 +16,30 @@ use crate::report::{HostState, Part};
 use crate::time::Time;
 use crate::view::Member;
 
-/// The first protocol whose hosts know [`Member::serves_last`].
+/// The first protocol version that supports [`Member::serves_last`].
 const SERVES_LAST: u8 = 8;
 
-/// Reason of a leave.
+/// The reason for a leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(super) enum Cause {
-    /// The operator's command.
+    /// The operator requested it.
     Told,
-    /// The definition no longer names the host.
+    /// The host was removed from the config.
     TakenOut,
-    /// More hosts serve by another definition: this one gives way, and comes back.
+    /// More hosts are serving with a different config, so this host yields and then rejoins.
     Outvoted,
 }
 
-/// A leave.
+/// The state of a leave in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Leave {
     pub cause: Cause,
-    /// Start of the leave, or the time when `last` changed.
+    /// When the leave started, or when `last` most recently changed.
     pub since: Time,
-    /// Whether no other living host stays.
+    /// Whether no other live host is staying in the cluster.
     pub last: bool,
-    /// Others serve by another definition or version, so no agreement is possible: this host accepts nothing from now on.
+    /// Whether this host accepts no more traffic, because other hosts are serving with a different config or version
+    /// and agreement is impossible.
     pub yields: bool,
 }
 
@@ -46,14 +48,14 @@ impl Leave {
         Leave { cause, since, last: false, yields: cause == Cause::Outvoted }
     }
 
-    /// Whether the agent goes on after the leave.
+    /// Returns whether the agent keeps running and rejoins after the leave.
     pub(super) fn returns(self) -> bool {
         self.cause == Cause::Outvoted
     }
 }
 
 impl Node {
-    /// Begins a leave.
+    /// Starts a leave.
     pub(super) fn leave(&mut self, now: Time, cause: Cause) {
         match &mut self.phase {
             Phase::Serving => {
@@ -68,7 +70,8 @@ impl Node {
         }
     }
 
-    /// Gives way to hosts of another definition: accepts nothing new from now on, and keeps the connections.
+    /// Yields to hosts with a different config. This host stops accepting new connections but keeps its established
+    /// ones.
     pub(super) fn yield_to_definition(&mut self, now: Time) {
         if let Phase::Leaving(leave) = &mut self.phase {
             leave.yields = true;
@@ -78,30 +81,31 @@ impl Node {
         }
     }
 
-    /// Whether this host accepts nothing more, whatever the hosts agree on.
+    /// Returns whether this host has stopped accepting new traffic, regardless of what the hosts agree on.
     pub(super) fn yields(&self) -> bool {
         matches!(self.phase, Phase::Leaving(leave) if leave.yields)
     }
 
-    /// Ends a leave that a definition had caused, since the present one names this host and the others serve by it.
+    /// Cancels a leave that was caused by a config, now that the current config includes this host and the other hosts
+    /// are serving with it.
     pub(super) fn stay(&mut self) {
         if matches!(self.phase, Phase::Leaving(leave) if leave.cause != Cause::Told) {
             self.serve_again();
         }
     }
 
-    /// Takes a leave back.
+    /// Cancels a leave.
     pub(super) fn serve_again(&mut self) {
         (self.phase, self.hold) = (Phase::Serving, None);
         (self.view_stale, self.moves_stale) = (true, true);
         self.note(Event::Stays { host: None });
         if self.is_foreign_served() {
-            // Hosts of another version have taken over meanwhile.
+            // Hosts with a different protocol version have taken over in the meantime.
             self.start_over(self.last_step);
         }
     }
 
-    /// Ends the leave once this host claims no slices, and others claim all.
+    /// Completes the leave once this host claims no slices and other hosts claim all of them.
     pub(super) fn try_to_stop(&mut self, now: Time, leave: Leave) {
         let stays = |state: HostState| !matches!(state, HostState::Leaving | HostState::Left);
         let last = !self.all_living().any(|report| stays(report.state));
@@ -113,7 +117,7 @@ impl Node {
             if self.claims_nothing() && self.lived_out() {
                 self.begin(now, self.stamp.incarnation + 1);
             } else if !last && self.all_living().all(|report| report.definition == self.cluster.definition) {
-                // The hosts that had outvoted this one have changed to its definition.
+                // The hosts that outvoted this one have switched to its config.
                 self.stay();
             }
             return;
@@ -124,15 +128,19 @@ impl Node {
         }
     }
 
-    /// Time limit of a leave in which no host takes over: two expiries, long enough for a death in its midst; three if a
-    /// host may take over, which may have to listen for two first. A host without others ends at once.
+    /// Returns the timeout for a leave in which no host takes over.
+    ///
+    /// The timeout is two expiry periods, which allows for a host failing during the leave. It is three if some host
+    /// may take over, because that host may have to listen for two periods first. The only host of a cluster exits
+    /// immediately.
     pub(super) fn leave_limit(&self) -> Duration {
         let has_others = self.cluster.hosts.keys().any(|host| *host != self.me);
         let comes = self.all_living().any(|r| r.state != HostState::Leaving && r.part() != Part::None);
         if has_others { self.timing.expiry() * (2 + u32::from(comes)) } else { Duration::ZERO }
     }
 
-    /// Ends this host. If it still holds slices it sends no last report: the others must wait for its lease.
+    /// Stops this host. If it still holds slices, it sends no final report, so that the other hosts wait for its lease
+    /// to expire.
     pub(super) fn stop(&mut self) {
         let in_order = self.claims_nothing() && self.lived_out();
         let is_last = matches!(self.phase, Phase::Leaving(leave) if leave.last && !leave.yields);
@@ -146,14 +154,14 @@ impl Node {
         self.actions.push_back(Action::Stop);
     }
 
-    /// Checkpoint for an agent that comes back before the kernel's lease has run out; `None` if this host has handed over, or has
-    /// not left.
+    /// Returns the checkpoint for an agent that comes back before the kernel's lease expires, or `None` if this host
+    /// has handed over its slices or has not left.
     pub fn left_behind(&self) -> Option<Box<Checkpoint>> {
         self.left_behind.clone()
     }
 
-    /// Marks the members that serve as long as no other host does: those that leave, are drained, or have no weight. Marks none
-    /// if a host does not know that rule.
+    /// Marks the members that serve only as a last resort: those that are leaving, drained or have weight 0. No member
+    /// is marked if any host does not support this rule.
     pub(super) fn mark_last(&self, members: &mut BTreeMap<String, Member>) {
         if members.keys().any(|host| *host != self.me && self.speaks(host) < SERVES_LAST) {
             return;

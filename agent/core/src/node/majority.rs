@@ -1,8 +1,10 @@
-//! A majority: more than half of the configured hosts. Exactly half is not enough, so of two hosts neither decides for both.
+//! Majority rules. A majority is more than half of the configured hosts. Exactly half is not enough, so in a two-host
+//! cluster neither host can decide for both.
 //!
-//! With [`Partition::Serve`] a majority decides as long as there is one, and no other host's answers matter. Without one, the
-//! remaining hosts go on. A host that hears no majority reports that for long enough before it takes anything over
-//! ([`Node::may_decide`]); until then those that still have one can let their leases end ([`super::lease`]).
+//! With [`Partition::Serve`], the majority decides as long as there is one, and acknowledgements from other hosts do
+//! not matter. Without a majority, the remaining hosts keep serving. A host that cannot reach a majority announces this
+//! for a notice period before it takes over any slices ([`Node::may_decide`]). That gives hosts that still have a
+//! majority time to let their leases expire ([`super::lease`]).
 
 use core::time::Duration;
 
@@ -12,14 +14,15 @@ use crate::report::HostState;
 use crate::time::Time;
 
 impl Node {
-    /// Whether this host and the living peers that fulfil `is_such` are more than half of the configured hosts.
+    /// Returns whether this host and the live peers that satisfy `is_such` make up more than half of the configured
+    /// hosts.
     pub(super) fn is_majority(&self, is_such: impl Fn(&Peer) -> bool) -> bool {
         let hosts = &self.cluster.hosts;
         let peers = self.configured().filter(|p| p.alive && is_such(p));
         (peers.count() + usize::from(hosts.contains_key(&self.me))) * 2 > hosts.len()
     }
 
-    /// The peers that are in the definition. Both lists are sorted, so each name is looked at once.
+    /// Returns the peers that are listed in the config. Both lists are sorted, so each name is visited only once.
     pub(super) fn configured(&self) -> impl Iterator<Item = &Peer> {
         let mut hosts = self.cluster.hosts.keys().peekable();
         let peers = self.peers.iter().filter(move |(name, _)| {
@@ -29,12 +32,12 @@ impl Node {
         peers.map(|(_, peer)| peer)
     }
 
-    /// Records whether this host hears a majority.
+    /// Records whether this host is in contact with a majority.
     pub(super) fn look_for_majority(&mut self, now: Time) {
         if self.is_majority(|p| now.since(p.heard) < self.timing.silence()) {
             self.majority_heard = now;
         }
-        // Older times make no difference.
+        // All times before the notice period are equivalent.
         self.majority_heard = self.majority_heard.max(now - self.notice());
     }
 
@@ -43,10 +46,14 @@ impl Node {
         self.partition == Partition::Serve && self.serves() && self.last_step > self.majority_heard
     }
 
-    /// Whether an agreement of all living hosts is enough to acquire slices. They must have answered within a lease. And no
-    /// missing host may still serve by the answers of a majority. That is so if a majority agrees here; or if the hosts that are
-    /// missing since the last agreement are no majority; or if they have had the time to hear that this host hears none, and to
-    /// lose their leases.
+    /// Returns whether agreement among all live hosts is sufficient to acquire slices.
+    ///
+    /// Those hosts must have acknowledged us within a lease, and no missing host may still be serving with the support
+    /// of a majority. This is guaranteed in any of these cases:
+    ///
+    /// - A majority agrees with this host.
+    /// - The hosts that went missing since the last agreement are not a majority.
+    /// - The missing hosts have had time to learn that this host has no majority, and their leases have expired.
     pub(super) fn may_decide(&self, now: Time) -> bool {
         let lately = |p: &Peer| p.basis.is_some_and(|basis| basis + self.timing.lease > now);
         self.partition == Partition::Majority
@@ -56,7 +63,7 @@ impl Node {
             || self.broken(Broken::TakesOverUnannounced)
     }
 
-    /// Records the view as the last one that all its hosts agreed on.
+    /// Records the current view as the latest one that all of its members agreed on.
     pub(super) fn note_consensus(&mut self) {
         if let Some(view) =
             self.view.as_ref().filter(|view| self.consensus.as_ref().is_none_or(|c| c.id != view.id))
@@ -65,9 +72,11 @@ impl Node {
         }
     }
 
-    /// Whether the hosts that have gone since the last agreement are no majority, or hold nothing. Hosts that had gone before
-    /// do not count for their leases, and if one returns, not for an expiry. A host that has left or is deaf holds nothing, but its
-    /// last answers may still carry the lease of another.
+    /// Returns whether the hosts that went down since the last agreement are not a majority, or hold no slices.
+    ///
+    /// Hosts that were already down do not count towards their leases, and one that returns does not count for another
+    /// expiry period. A host that has left or is isolated holds no slices, but its last acknowledgements may still
+    /// support another host's lease.
     fn missing_are_few(&self) -> bool {
         let Some(view) = &self.consensus else { return false };
         let of_view = || self.peers.iter().filter(|(host, _)| view.members.contains_key(*host));
@@ -81,26 +90,28 @@ impl Node {
         are_few && holding.all(|p| p.report.view == Some(view.id))
     }
 
-    /// When this host may take over without a majority.
+    /// Returns when this host may take over without a majority.
     pub(super) fn may_decide_alone_at(&self) -> Time {
         self.majority_heard + self.notice()
     }
 
-    /// Time before which a host that reports that it hears no majority does not take over; `None` if it need not give that notice.
-    /// It must if the last agreement that it knows was one of all hosts ([`Self::missing_are_few`]), and so it must if it knows
-    /// that this host has come to such a view, and has had no other kind since.
+    /// Returns the earliest time at which a peer that reports having no majority may take over, or `None` if it does
+    /// not have to give notice.
+    ///
+    /// A peer must give notice if the last agreement it knows of included all hosts ([`Self::missing_are_few`]). That
+    /// is the case if it knows that this host entered a view of all hosts, and this host has had only such views since.
     pub(super) fn takes_over_alone_at(&self, peer: &Peer) -> Option<Time> {
         let knows = self.view_has_all() && peer.answered >= Some(self.whole_seq);
         peer.heard_majority.filter(|_| knows && peer.report.state.serves()).map(|basis| basis + self.notice())
     }
 
-    /// Whether no host is missing in our view.
+    /// Returns whether our view contains all hosts.
     pub(super) fn view_has_all(&self) -> bool {
         self.view.as_ref().is_some_and(|view| view.members.len() == self.cluster.hosts.len())
     }
 
-    /// Time for which a host reports that it hears no majority before it takes over from one: by then even a host whose agent
-    /// stopped before it heard that has no lease any more.
+    /// Returns how long a host must report that it has no majority before taking over from one. After this time, even a
+    /// host whose agent stopped before receiving the notice no longer has a lease.
     fn notice(&self) -> Duration {
         self.timing.expiry() + self.timing.heartbeat * 2
     }
@@ -112,10 +123,11 @@ mod tests {
     use super::super::{Node, Start};
     use crate::report::HostState;
 
-    /// Of four hosts `b` hears some, the rest is dead.
+    /// In a four-host cluster, `b` hears from some hosts and the rest are down.
     #[test]
-    fn without_a_majority_a_host_decides_when_it_has_said_so_for_long_enough() {
-        // Living hosts, ms since a majority was heard, whether this host reports that it hears none, and whether it may decide.
+    fn minority_decides_only_after_notice_period() {
+        // Columns: live hosts, milliseconds since the last contact with a majority, whether this host reports having
+        // none, and whether it may decide.
         let cases: [(&[&str], u64, bool, bool); 4] = [
             (&["a", "c"], 0, false, true),
             (&["a"], 100, true, false),
@@ -138,9 +150,10 @@ mod tests {
         }
     }
 
-    /// `b` has given all others up. Those that have left since may have answered the rest until now.
+    /// `b` has declared all other hosts down. Those that have since left may have been acknowledging the rest until
+    /// now.
     #[test]
-    fn hosts_that_hold_nothing_count_among_the_missing_while_one_may_hold_slices() {
+    fn departed_hosts_count_as_missing_while_any_may_hold_slices() {
         let cases: [(&[&str], bool); 3] = [(&[], false), (&["c", "d"], false), (&["a", "c", "d"], true)];
         for (left, may_decide) in cases {
             let mut node = host(&["a", "c", "d"]);
@@ -152,9 +165,9 @@ mod tests {
         }
     }
 
-    /// The majority counts on the notice, and the last agent may have begun to give it only just now.
+    /// The majority relies on the notice period, which the previous agent may have only just started.
     #[test]
-    fn an_agent_that_continues_an_incarnation_gives_the_whole_notice() {
+    fn resumed_agent_restarts_notice_period() {
         let mut last = host(&["a", "c"]);
         last.peers.values_mut().for_each(|peer| peer.heard = NOW - ms(500));
         last.save_checkpoint();
@@ -165,9 +178,9 @@ mod tests {
         assert_eq!((node.incarnation(), node.may_decide_alone_at()), (7, NOW + node.notice()));
     }
 
-    /// `a` answers late, and does not know our newest view.
+    /// `a` acknowledges late and does not know our latest view.
     #[test]
-    fn a_notice_is_counted_on_in_views_of_all_hosts_that_follow_each_other() {
+    fn relies_on_notice_only_across_consecutive_full_views() {
         let mut node = host(&["a", "c"]);
         peer(&mut node, "a").heard_majority = Some(NOW);
         let mut counts_on_it = |weight, is_alive| {
@@ -182,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_that_answers_late_decides_nothing() {
+    fn majority_with_late_acks_cannot_decide() {
         let mut node = host(&["a", "c"]);
         node.majority_heard = NOW;
         for (answered_ago, may_decide) in [(799, true), (800, false)] {

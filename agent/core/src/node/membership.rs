@@ -1,4 +1,4 @@
-//! The peers and their last reports.
+//! Tracks the peers and their latest reports.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -16,50 +16,55 @@ use super::{
 use crate::report::{Heard, HostState, Part, Report, Stamp};
 use crate::time::Time;
 
-/// Record of one peer's answers.
+/// The saved acknowledgement state of one peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Known {
-    /// Time when we published the newest report that it has answered.
+    /// When we published the latest report that the peer has acknowledged.
     pub basis: Time,
-    /// Start of the time in which its answers have come without a gap as long as a lease.
+    /// The time since which the peer's acknowledgements have arrived without a gap as long as a lease.
     pub constant_since: Time,
-    /// Time since it was last heard.
+    /// Time since the peer was last heard from.
     #[serde(default)]
     pub silent: Duration,
-    /// The last report that was heard of it: the next agent acknowledges this one again.
+    /// The last report received from the peer. The next agent acknowledges it again.
     #[serde(default)]
     pub heard: Stamp,
 }
 
-/// Another host, by its last report.
+/// The state of another host, based on its latest report.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Peer {
-    /// Contents of its last report, whose number is in `stamp`.
+    /// Contents of the peer's latest report, which is identified by `stamp`.
     pub report: Arc<Report>,
     pub stamp: Stamp,
-    /// Arrival of its last new report; time that we slept through since then moves it on.
+    /// When the latest new report arrived. This is advanced by any time for which we have been stalled since.
     pub heard: Time,
-    /// Start of the time in which it has been heard without a gap as long as [`Timing::silence`](crate::time::Timing::silence).
+    /// The time since which the peer has been heard from without a gap as long as
+    /// [`Timing::silence`](crate::time::Timing::silence).
     pub back: Time,
-    /// Whether it was heard within the expiry.
+    /// Whether the peer was heard from within the expiry period.
     pub alive: bool,
-    /// Whether it was alive when our last incarnation ended, and has not been since.
+    /// Whether the peer was alive when our previous incarnation ended and has not been alive since.
     lost: bool,
-    /// Whether it has not been heard since we began to listen.
+    /// Whether we have received nothing from the peer since we started listening.
     unheard: bool,
-    /// Our report of this incarnation that its last report answers. `None` if it answered a later one before: then the answer
-    /// comes from a new agent that has hardly heard us yet.
+    /// Sequence number of our report, in this incarnation, that the peer's latest report acknowledges.
+    ///
+    /// This is `None` if the peer had already acknowledged a later report, which means that the acknowledgement comes
+    /// from a new agent that has barely heard from us.
     pub answered: Option<u64>,
-    /// When we published the newest report that it has answered: it gives us up an expiry later at the earliest.
+    /// When we published the latest report that the peer has acknowledged. It will not declare us down until at least
+    /// one expiry period later.
     pub basis: Option<Time>,
-    /// [`Self::basis`] at its last report by which it heard a majority, if it hears none.
+    /// If the peer has no majority, the value of [`Self::basis`] at the last report in which it still had one.
     pub heard_majority: Option<Time>,
-    /// Start of the time in which it has been alive, and its answers have come without a gap as long as a lease.
+    /// The time since which the peer has been alive and its acknowledgements have arrived without a gap as long as a
+    /// lease.
     pub constant_since: Time,
 }
 
 impl Peer {
-    /// A peer from the last agent's checkpoint. It has not answered this agent yet.
+    /// Restores a peer from the previous agent's checkpoint. The peer has not acknowledged this agent yet.
     pub(super) fn from_checkpoint(now: Time, report: Arc<Report>, alive: bool, known: Option<Known>) -> Self {
         let (basis, constant_since) = known.map_or((None, now), |k| (Some(k.basis), k.constant_since));
         let silent = known.map_or(Duration::ZERO, |k| k.silent);
@@ -70,14 +75,16 @@ impl Peer {
             alive,
             basis,
             constant_since,
-            // The last agent had heard it for long.
+            // The previous agent had been in contact with the peer for a long time.
             back: Time::default(),
             ..Peer::default()
         }
     }
 
-    /// Our acknowledgement of its reports. One that only an earlier incarnation of ours has heard is not acknowledged,
-    /// but its incarnation is named, for a host whose clock went back.
+    /// Returns our acknowledgement of the peer's reports.
+    ///
+    /// A report that was only received by one of our earlier incarnations is not acknowledged. Its incarnation number
+    /// is still included, in case the peer's clock has jumped backwards.
     pub(super) fn answer(&self) -> Stamp {
         let seq = if self.unheard { 0 } else { self.stamp.seq };
         Stamp { seq, ..self.stamp }
@@ -85,7 +92,7 @@ impl Peer {
 }
 
 impl Node {
-    /// Silence after which a host counts as gone.
+    /// Returns how long a host must be silent before it is considered down.
     pub(super) fn expiry(&self) -> Duration {
         if self.broken(Broken::NoMargin) {
             return self.timing.lease;
@@ -96,7 +103,7 @@ impl Node {
         self.timing.expiry()
     }
 
-    /// Takes a peer's report, if it is new.
+    /// Processes a peer's report if it is new.
     pub(super) fn hear(&mut self, now: Time, heard: Heard) {
         let Heard { report, stamp, acknowledged } = heard;
         if report.host == self.me {
@@ -106,7 +113,7 @@ impl Node {
             self.hear_of_later_incarnation(now, of_us);
         }
         let old = self.peers.get(&report.host);
-        // A host that leaves by our definition but is not in it was taken out, and may still have connections.
+        // A leaving host that uses our config but is not listed in it was removed, and may still have connections.
         let was_taken_out =
             || report.state == HostState::Leaving && report.definition == self.cluster.definition;
         let counts = || self.is_configured(&report.host) || was_taken_out();
@@ -124,11 +131,11 @@ impl Node {
         let basis = basis.max(same_incarnation.and_then(|o| o.basis));
         let before = same_incarnation.filter(|_| report.candidate);
         let heard_majority = before.and_then(|o| if o.report.candidate { o.heard_majority } else { o.basis });
-        // A host that stays aside answers too, but others agree without it.
+        // A held-down host also sends acknowledgements, but the other hosts reach agreement without it.
         let constant_since = same_incarnation
             .filter(|o| o.alive && o.basis.is_some_and(|b| b + self.timing.lease > now))
             .map_or(now, |o| o.constant_since);
-        // A deaf host has started a new incarnation, holds nothing, and will begin to listen anew.
+        // An isolated host has started a new incarnation, holds no slices, and will restart its listening period.
         let deaf = report.deaf && report.state == HostState::Joining && !self.broken(Broken::DeafAwaited);
         let alive = report.state != HostState::Left && !deaf;
         let lost = report.deaf && old.is_some_and(|o| o.lost);
@@ -157,13 +164,14 @@ impl Node {
         });
     }
 
-    /// Whether the present or the staged definition names a host.
+    /// Returns whether the current or the staged config lists `host`.
     fn is_configured(&self, host: &str) -> bool {
         let staged = self.staged.as_ref().is_some_and(|s| s.cluster.hosts.contains_key(host));
         staged || self.cluster.hosts.contains_key(host)
     }
 
-    /// Notes that the service device has received frames of others. A joining host begins to listen with the first one.
+    /// Records that the service interface has received frames from other machines. A joining host starts listening on
+    /// the first such frame.
     pub(super) fn hear_frame(&mut self, now: Time) {
         self.ears = now;
         if self.stays_aside(now) {
@@ -173,14 +181,16 @@ impl Node {
             && let Phase::Joining { since } = &mut self.phase
         {
             *since = now;
-            // Earlier reports do not count as heard: the host has yet to listen.
+            // Earlier reports do not count, because the listening period is only starting now.
             self.peers.values_mut().for_each(|peer| peer.unheard = true);
             self.outbox.tell_all();
         }
     }
 
-    /// Ends an incarnation that hears nothing while it counts several others as alive. If one falls silent, it is likelier
-    /// dead than we are deaf; if all do at once, or other machines do not answer either, we are the deaf one.
+    /// Ends the incarnation if this host receives nothing although it considers several peers alive.
+    ///
+    /// If one peer goes silent, it is more likely that the peer has failed than that we are isolated. If all peers go
+    /// silent at once, or other machines do not reply either, then this host is isolated.
     pub(super) fn end_deaf_incarnation(&mut self, now: Time) -> bool {
         let hears_nothing = || {
             let long = |p: &&Peer| p.alive && now >= p.back + self.timing.silence();
@@ -193,7 +203,7 @@ impl Node {
         if !deaf {
             return false;
         }
-        // Reported before the kernel is empty: no host has to fear that we take over from it.
+        // Report this before the kernel has released its slices, so that no host has to expect a takeover from us.
         self.deaf = true;
         if !self.serves() {
             self.was_in_trouble(now);
@@ -207,8 +217,11 @@ impl Node {
         true
     }
 
-    /// Time after which a host that serves alone stops if it receives no frame at all. Its peer may be running and standing by for
-    /// it. The time is long because a network can also be idle, and the first client then waits while this host rejoins.
+    /// Returns how long a host that serves alone may receive no frames at all before it stops serving, since its peer
+    /// may be running and waiting to take over.
+    ///
+    /// The timeout is long because the network may simply be idle, in which case the first client has to wait while
+    /// this host rejoins.
     pub fn isolation_limit(&self) -> Duration {
         (self.timing.expiry() * 12).max(Duration::from_secs(10))
     }
@@ -218,7 +231,8 @@ impl Node {
         let old = self.peers.get(&r.host);
         let reappears =
             old.is_none_or(|o| (o.alive, o.stamp.incarnation) != (peer.alive, peer.stamp.incarnation));
-        // Most reports equal the one before. A host that was never heard has none before, and counts as reappearing.
+        // Most reports are identical to the previous one. A new host has no previous report and is treated as
+        // reappearing.
         let before = old.map(|o| &o.report).filter(|before| !Arc::ptr_eq(before, r));
         let is_other =
             |differ: fn(&Report, &Report) -> bool| reappears || before.is_some_and(|b| differ(b, r));
@@ -226,7 +240,7 @@ impl Node {
         let other_slices = is_other(|a, b| {
             (&a.claims, &a.ready, &a.relayed, &a.moving) != (&b.claims, &b.ready, &b.relayed, &b.moving)
         });
-        // A host that comes to our view waits for our acknowledgement, and so does one that comes back.
+        // A host that has just adopted our view, or has just come back, is waiting for our acknowledgement.
         let joins_our_view = self.view.as_ref().is_some_and(|view| r.view == Some(view.id))
             && old.is_none_or(|o| o.report.view != r.view);
         let was_away = old.is_none_or(|o| self.last_step.since(o.heard) > self.timing.heartbeat * 2);
@@ -250,7 +264,8 @@ impl Node {
         }
     }
 
-    /// Handles a later incarnation of our own name: our clock went back, or another machine uses the name.
+    /// Handles a later incarnation with our own host name. Either our clock jumped backwards or another machine is
+    /// using the name.
     fn hear_of_later_incarnation(&mut self, now: Time, of_us: Stamp) {
         let later = of_us > self.stamp && of_us.is_possible();
         if !later || self.phase == Phase::Left || self.broken(Broken::NoIncarnations) {
@@ -259,7 +274,7 @@ impl Node {
         let heard = of_us.incarnation;
         match self.namesake {
             Some((last, at)) if of_us <= last => {
-                // The other machine has gone: the peers only remember its last report.
+                // The other machine is down, and the peers only remember its last report.
                 if now.since(at) >= self.expiry() {
                     self.name_conflicts = 0;
                 }
@@ -275,8 +290,8 @@ impl Node {
         }
     }
 
-    /// Forgets all about the peers but their last reports and numbers, so that an old report is not taken for a new
-    /// one in the next incarnation.
+    /// Resets all peer state except the latest reports and stamps, which are kept so that the next incarnation does not
+    /// mistake an old report for a new one.
     pub(super) fn forget_peers(&mut self) {
         for peer in self.peers.values_mut() {
             peer.lost |= peer.alive;
@@ -288,14 +303,15 @@ impl Node {
         self.unauthenticated.clear();
     }
 
-    /// Begins to listen.
+    /// Starts the listening period.
     pub(super) fn listen(&mut self, now: Time) {
         self.phase = Phase::Joining { since: now };
         self.candidate_since = None;
     }
 
-    /// Discounts time that this host slept through: peers were not silent in it, and it does not count as listening.
-    /// Their reports may be waiting in its sockets, or on the way because both sides slept.
+    /// Compensates for time during which this host was stalled. That time counts neither as peer silence nor as
+    /// listening, because the peers' reports may be queued in our sockets, or still in flight if both sides were
+    /// stalled.
     pub(super) fn excuse(&mut self, gap: Duration) {
         let slept = gap.saturating_sub(self.timing.heartbeat);
         if slept.is_zero() {
@@ -308,9 +324,10 @@ impl Node {
         self.majority_heard = (self.majority_heard + slept).min(self.last_step);
         if slept > self.timing.heartbeat / 2 {
             self.slept = Some(self.last_step);
-            // Short delays now and then must not hide deafness.
+            // Occasional short delays must not mask isolation.
             self.ears = (self.ears + slept).min(self.last_step);
-            // Reports of that time wait in our sockets; read them first, so that the heartbeat answers them.
+            // Reports from the stall are queued in our sockets. Read them first, so that the next heartbeat
+            // acknowledges them.
             let soon = self.timing.heartbeat / EARLY + self.timing.heartbeat / 10;
             self.next_heartbeat = self.next_heartbeat.max(self.last_step + soon);
         }
@@ -326,7 +343,7 @@ impl Node {
         }
     }
 
-    /// Marks the hosts that have been silent for too long.
+    /// Marks hosts as down if they have been silent for too long.
     pub(super) fn expire(&mut self, now: Time) {
         let expiry = self.expiry();
         self.unauthenticated
@@ -348,13 +365,13 @@ impl Node {
         }
     }
 
-    /// Records the death of hosts that have not come back since our last incarnation.
+    /// Records the failure of hosts that have not come back since our previous incarnation.
     pub(super) fn miss(&mut self, now: Time) {
         let missed = self.peers.values_mut().filter_map(|p| take(&mut p.lost).then(|| Arc::clone(&p.report)));
         missed.collect::<Vec<_>>().iter().for_each(|report| self.record_death(now, report));
     }
 
-    /// Why a joining host must not serve yet.
+    /// Returns the reason why a joining host must not serve yet, if there is one.
     pub(super) fn reason_to_hold(&self, now: Time, since: Time) -> Option<HoldReason> {
         let is_there = self.namesake.is_some_and(|(_, at)| now.since(at) < self.expiry());
         if self.name_conflicts > NAME_CONFLICTS_MAX && is_there {
@@ -389,10 +406,11 @@ impl Node {
         if self.listens_for_outsiders(now, since) {
             return Some(HoldReason::Listening { missing });
         }
-        // A host of this cluster that serves explains the replies, even if our config does not name it.
+        // A serving host in this cluster explains the replies, even if our config does not list it.
         let together = self.all_living().any(|report| report.part() == Part::Serves);
         if let Some(mac) = self.answered_by.filter(|_| !together) {
-            // A host of this name with another secret proves nothing by itself: another cluster may use the same names.
+            // A host with this name and a different secret proves nothing on its own, because another cluster may use
+            // the same names.
             let apart = missing.iter().filter(|h| self.serve_apart.contains_key(*h));
             let hosts: Vec<String> = apart.cloned().collect();
             return Some(match hosts.is_empty() {
@@ -423,17 +441,19 @@ impl Node {
         None
     }
 
-    /// Whether a living host has answered this incarnation, and has been heard since we began to listen: before that, no
-    /// host waited for this one, which was deaf.
+    /// Returns whether a live host has acknowledged this incarnation and has been heard from since we started
+    /// listening. Before that, this host was isolated and no peer waited for it.
     fn has_answered(&self, host: &str, since: Time) -> bool {
         let heard = self.broken(Broken::HeardIsAnswered);
-        // On a coarse clock the first report has the same time as the start of listening.
+        // With a coarse clock, the first report can have the same timestamp as the start of the listening period.
         let is_heard = |p: &Peer| p.alive && !p.unheard && p.heard >= since;
         self.peers.get(host).is_some_and(|p| is_heard(p) && (p.answered.is_some() || heard))
     }
 
-    /// Time for which a host listens before it serves without a host that has not answered it: a host that hears it within
-    /// an expiry, and gets no answer, has no lease any more an expiry later.
+    /// Returns how long a host listens before serving without a peer that has not acknowledged it.
+    ///
+    /// A peer that hears from this host within one expiry period and gets no acknowledgement will have lost its lease
+    /// one expiry period later.
     pub(super) fn listening(&self) -> Duration {
         if self.broken(Broken::ShortListening) { self.expiry() } else { self.expiry() * 2 }
     }

@@ -13,12 +13,12 @@ fn claims(slices: &[u32]) -> Claims {
     [(DNS.into(), set(slices))].into()
 }
 
-/// The first slice that a host owns.
+/// Returns the first slice that `host` owns.
 fn slice_of(node: &Node, host: &str) -> u32 {
     node.table(DNS).unwrap().slices_of(host).next().unwrap()
 }
 
-/// Puts a slice into a state that a row of a table names.
+/// Puts a slice into the state described by a row of a test table.
 fn arrange(node: &mut Node, slice: u32, words: &str) {
     let one = || claims(&[slice]);
     for word in words.split(", ").filter(|word| !word.is_empty()) {
@@ -44,8 +44,8 @@ fn arrange(node: &mut Node, slice: u32, words: &str) {
 }
 
 #[test]
-fn what_becomes_of_a_slice() {
-    // The slice's owner by the view, its state on this host, the others' reports, and its next state here.
+fn slice_state_transitions() {
+    // Columns: the slice's owner in the view, its local state, the peers' reports, and its expected next state.
     let cases: &[(&str, &str, &str, SliceState<'_>)] = &[
         ("b", "", "", Own),
         ("b", "", "a claims", Incoming),
@@ -58,18 +58,18 @@ fn what_becomes_of_a_slice() {
         ("a", "incoming", "c sends to b", Incoming),
         ("a", "accepts, disagrees", "", Own),
         ("a", "accepts, disagrees", "c claims", Moving),
-        // `patient`: the next owner gets time to prepare.
+        // `patient` means that the next owner is given time to prepare.
         ("a", "accepts", "", Moving),
         ("a", "accepts, patient", "", Own),
         ("a", "accepts, patient", "a is dead", Moving),
         ("a", "accepts, patient", "a is ready", Relaying("a")),
         ("a", "sends to a", "a is ready", Relaying("a")),
         ("a", "sends to a, patient", "", Moving),
-        // The slice has another owner now.
+        // The slice has since been assigned to a different owner.
         ("c", "sends to a", "a is ready", Moving),
         ("c", "sends to a, patient", "a is ready", Relaying("a")),
         ("c", "sends to a, patient", "a is ready, c is ready", Relaying("c")),
-        // The other host has taken the slice.
+        // The other host has acquired the slice.
         ("a", "sends to a, taken", "a claims, a is ready", Relaying("a")),
         ("a", "sends to a, taken, tail", "a claims", Relaying("a")),
         ("a", "sends to a, taken", "a claims", Moving),
@@ -82,13 +82,13 @@ fn what_becomes_of_a_slice() {
         arrange(&mut node, slice, others);
         let case = format!("{owner}'s slice, {here}; {others}");
         assert_eq!(node.target(DNS, true).state(slice), *next, "{case}");
-        // Without a lease a host releases slices, and acquires none.
+        // Without a lease, a host can release slices but not acquire any.
         let without = node.target(DNS, false);
         assert!(!without.accepted.contains(slice) || here.contains("accepts"), "{case}");
     }
 }
 
-/// The change that the host asks its kernel for, if any.
+/// Returns the kernel change that the host requested, if any.
 fn asked(node: &mut Node) -> Option<Change> {
     actions(node).into_iter().find_map(|action| match action {
         Action::Apply(change) => Some(change),
@@ -97,7 +97,7 @@ fn asked(node: &mut Node) -> Option<Change> {
 }
 
 #[test]
-fn a_slice_waits_for_its_next_owner_for_one_and_a_half_expiries() {
+fn handover_times_out_after_one_and_a_half_expiry_periods() {
     let mut node = host(&["a", "c"]);
     let (mine, slice) = (node.mine(DNS), slice_of(&node, "a"));
     node.held.entry(DNS.into()).or_default().accepted = mine.or(&set(&[slice]));
@@ -111,7 +111,7 @@ fn a_slice_waits_for_its_next_owner_for_one_and_a_half_expiries() {
 }
 
 #[test]
-fn a_change_that_the_kernel_refuses_is_repeated_after_a_heartbeat() {
+fn retries_rejected_kernel_change_after_one_heartbeat() {
     let mut node = host(&["a", "c"]);
     node.moves_stale = true;
     node.hand_over(NOW, false, true);
@@ -125,7 +125,7 @@ fn a_change_that_the_kernel_refuses_is_repeated_after_a_heartbeat() {
 }
 
 #[test]
-fn one_change_of_the_kernel_is_under_way_at_a_time() {
+fn only_one_kernel_change_is_in_flight() {
     let mut node = host(&["a", "c"]);
     let mut asks = |slices: &[u32], answered: u64| {
         node.committed(NOW, answered, true);
@@ -142,7 +142,7 @@ fn one_change_of_the_kernel_is_under_way_at_a_time() {
 }
 
 #[test]
-fn nothing_is_acquired_at_the_end_of_the_lease() {
+fn acquires_no_slices_once_lease_expires() {
     for (left, acquires) in [(1, true), (0, false)] {
         let mut node = host(&["a", "c"]);
         node.moves_stale = true;
@@ -152,9 +152,9 @@ fn nothing_is_acquired_at_the_end_of_the_lease() {
     }
 }
 
-/// Tables of many hosts are slow to compute, so a view that is neither agreed nor lasts has none.
+/// Computing tables is slow with many hosts, so it is skipped for a view that is neither agreed nor stable.
 #[test]
-fn ownership_is_computed_by_a_view_that_is_agreed_or_lasts() {
+fn computes_ownership_only_for_agreed_or_stable_view() {
     for (lasts, backed, serves) in
         [(false, false, true), (true, false, true), (false, true, true), (true, true, false)]
     {
@@ -169,7 +169,7 @@ fn ownership_is_computed_by_a_view_that_is_agreed_or_lasts() {
 }
 
 #[test]
-fn relaying_goes_on_for_a_tenth_of_a_second_after_somebody_has_taken_over() {
+fn relaying_continues_for_100_ms_after_takeover() {
     let mut node = host(&["a", "c"]);
     node.held.entry(DNS.into()).or_default().relaying = [("a".into(), set(&[1, 2]))].into();
     *report(&mut node, "a") = Report { claims: claims(&[2, 3]), ..report(&mut node, "a").clone() };
@@ -194,19 +194,19 @@ fn relaying_goes_on_for_a_tenth_of_a_second_after_somebody_has_taken_over() {
 }
 
 #[test]
-fn what_is_sent_on_is_told_by_the_host_that_gets_it() {
+fn relayed_slices_are_grouped_by_recipient() {
     let relaying = [("a".into(), set(&[1])), ("c".into(), set(&[]))].into();
     let held = [(DNS.into(), ServiceSlices { relaying, ..ServiceSlices::default() })].into();
     assert_eq!(relayed(&held), [("a".to_string(), claims(&[1]))].into());
 }
 
 #[test]
-fn a_change_tells_what_comes_and_what_goes() {
+fn change_reports_acquired_and_released_slices() {
     for (before, after, acquired, released) in
         [(&[1][..], &[2, 3][..], 2, 1), (&[1, 2], &[], 0, 2), (&[], &[1], 1, 0), (&[1], &[1], 0, 0)]
     {
         let mut node = host(&["a", "c"]);
-        // A host has died: the others' lists of its slices count until these are given up.
+        // After a host fails, the peers' connection lists for its slices stay valid until those slices are released.
         report(&mut node, "c").claims = claims(&[1, 2]);
         let dead = peer(&mut node, "c").report.clone();
         node.record_death(NOW, &dead);
@@ -217,7 +217,7 @@ fn a_change_tells_what_comes_and_what_goes() {
         let round = if released > 0 { node.stamp.seq + 1 } else { 0 };
         assert_eq!(node.list_round().seq, round);
         assert_eq!(node.own_claims(), claims(&[before, after].concat()));
-        // Hosts that relay to this one must hear of the acquisition at once.
+        // Hosts that relay to this one must be notified of the acquisition immediately.
         let is_told = |actions: &[Action]| actions.iter().any(|a| matches!(a, Action::Publish { .. }));
         assert_eq!(is_told(&actions(&mut node)), acquired > 0);
         node.committed(NOW, node.change_id, true);
@@ -229,7 +229,7 @@ fn a_change_tells_what_comes_and_what_goes() {
 }
 
 #[test]
-fn all_is_claimed_when_others_claim_every_slice() {
+fn all_claimed_requires_peers_to_claim_every_slice() {
     let mut node = host(&["a", "c"]);
     for (a, c, all) in [(&[0, 1, 2, 3][..], &[4, 5, 6][..], false), (&[0, 1, 2, 3], &[4, 5, 6, 7], true)] {
         report(&mut node, "a").claims = claims(a);
@@ -239,7 +239,7 @@ fn all_is_claimed_when_others_claim_every_slice() {
 }
 
 #[test]
-fn of_an_earlier_incarnation_only_connections_stay() {
+fn keeps_only_connections_from_previous_incarnation() {
     let mut node = host(&["a", "c"]);
     let held = ServiceSlices { accepted: set(&[1]), moving: set(&[2]), ..ServiceSlices::default() };
     node.held = [(DNS.into(), held)].into();
@@ -248,7 +248,7 @@ fn of_an_earlier_incarnation_only_connections_stay() {
 }
 
 #[test]
-fn who_gives_nothing_away_waits_for_nobody() {
+fn skips_handover_wait_when_no_slices_are_released() {
     for gives in [false, true] {
         let mut node = host(&["a"]);
         let slice = (0..8).find(|slice| node.mine(DNS).contains(*slice) != gives).unwrap();
@@ -262,9 +262,9 @@ fn who_gives_nothing_away_waits_for_nobody() {
     }
 }
 
-/// A slice that is released before its next owner is ready loses packets.
+/// Releasing a slice before its next owner is ready causes packet loss.
 #[test]
-fn the_next_owner_of_very_many_slices_gets_more_time() {
+fn handover_timeout_grows_with_slice_count() {
     let mut node = host(&["a"]);
     let mut patience = |services: usize, slices| {
         node.cluster.services = (0..services).map(|n| Service::shared(format!("s{n}"))).collect();

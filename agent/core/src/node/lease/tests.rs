@@ -4,14 +4,14 @@ use super::super::testing::{NOW, actions, host, ms, peer};
 use super::*;
 use crate::report::More;
 
-/// The provable end of the lease, in milliseconds from now.
+/// Returns the lease expiry time that the acknowledgements justify, in milliseconds from now.
 fn proven(node: &Node) -> Option<i64> {
     let until = node.provable_lease(NOW)?;
     Some((until.0 as i64 - NOW.0 as i64) / 1_000_000)
 }
 
 #[test]
-fn a_lease_ends_before_any_peer_that_counts_may_take_over() {
+fn lease_expires_before_any_peer_can_take_over() {
     type Change = fn(&mut Peer);
     let cases: &[(&str, Change, i64)] = &[
         ("it has just answered", |_| {}, 800),
@@ -30,7 +30,8 @@ fn a_lease_ends_before_any_peer_that_counts_may_take_over() {
             700,
         ),
         ("it has listened", |p| (p.answered, Arc::make_mut(&mut p.report).candidate) = (None, true), 0),
-        // Heard again after an expiry and two heartbeats: its first reports may be older than the death of its host.
+        // When a peer is heard from again after an expiry period plus two heartbeats, it may have failed since sending
+        // its first reports.
         ("away for less", |p| (p.basis, p.back) = (Some(NOW - ms(1069)), NOW), -269),
         ("away for so long", |p| (p.basis, p.back) = (Some(NOW - ms(1070)), NOW), 800),
         ("back for a moment", |p| (p.basis, p.back) = (Some(NOW - ms(1119)), NOW - ms(49)), 800),
@@ -39,7 +40,7 @@ fn a_lease_ends_before_any_peer_that_counts_may_take_over() {
         ("new", |p| (p.basis, p.back) = (None, NOW - ms(50)), 700),
     ];
     for (case, change, until) in cases {
-        // Of two hosts.
+        // The cluster has two hosts.
         let mut node = host(&["a"]);
         node.lease.granted = Some(NOW + ms(700));
         change(peer(&mut node, "a"));
@@ -48,7 +49,7 @@ fn a_lease_ends_before_any_peer_that_counts_may_take_over() {
 }
 
 #[test]
-fn the_lease_of_a_majority_needs_the_answers_of_those_alone_that_may_take_over_without_one() {
+fn majority_lease_needs_acks_from_peers_that_can_take_over_alone() {
     let cases = [(8, false, 0, 800), (8, true, 0, 100), (8, true, 400, 800), (7, false, 0, 100)];
     for (speaks, candidate, heard_ago, until) in cases {
         let mut node = host(&["a", "c"]);
@@ -57,7 +58,7 @@ fn the_lease_of_a_majority_needs_the_answers_of_those_alone_that_may_take_over_w
         (a.basis, a.heard) = (Some(NOW - ms(700)), NOW - ms(heard_ago));
         Arc::make_mut(&mut a.report).candidate = candidate;
         assert_eq!(proven(&node), Some(until), "{speaks}, {candidate}, heard {heard_ago} ms ago");
-        // Half of the hosts are no majority.
+        // Exactly half of the hosts is not a majority.
         let mut node = host(&["a", "c", "d"]);
         for name in ["a", "c"] {
             peer(&mut node, name).basis = Some(NOW - ms(700));
@@ -66,10 +67,11 @@ fn the_lease_of_a_majority_needs_the_answers_of_those_alone_that_may_take_over_w
     }
 }
 
-/// `a` reports that it hears no majority, and gives notice or not before it takes over.
+/// `a` reports that it has no majority, and may or may not have to give notice before taking over.
 #[test]
-fn the_lease_of_a_majority_ends_before_a_host_without_one_takes_over() {
-    // ms since the newest answer, whether the host gives notice, and the end of the lease.
+fn majority_lease_expires_before_minority_takes_over() {
+    // Columns: milliseconds since the latest acknowledgement, whether the host gives notice, and the expected lease
+    // expiry.
     for (ago, gives_notice, until) in
         [(700, false, 100), (900, false, -100), (700, true, 287), (900, true, 87)]
     {
@@ -84,7 +86,7 @@ fn the_lease_of_a_majority_ends_before_a_host_without_one_takes_over() {
 }
 
 #[test]
-fn the_lease_of_a_majority_ends_with_the_answers_that_it_needs() {
+fn majority_lease_is_limited_by_required_acks() {
     type Change = fn(&mut Node);
     let cases: &[(&str, &[&str], Change, Option<i64>)] = &[
         ("alone by definition", &[], |_| {}, Some(800)),
@@ -127,9 +129,10 @@ fn the_lease_of_a_majority_ends_with_the_answers_that_it_needs() {
     }
 }
 
-/// Cases: policy, the end that the kernel has and the provable end, in milliseconds, and whether it is renewed.
+/// Each case lists the policy, the kernel's current expiry and the justified expiry in milliseconds, and whether the
+/// lease is renewed.
 #[test]
-fn the_kernel_gets_another_end_where_that_gains_half_a_heartbeat_or_is_urgent() {
+fn renews_lease_only_if_urgent_or_extended_by_half_a_heartbeat() {
     let cases = [
         (Partition::Serve, None, 750, true),
         (Partition::Serve, Some(699), 750, true),
@@ -155,13 +158,13 @@ fn the_kernel_gets_another_end_where_that_gains_half_a_heartbeat_or_is_urgent() 
 }
 
 #[test]
-fn a_lease_lapses_at_the_end_that_the_kernel_is_known_to_have() {
+fn lease_expires_at_time_confirmed_by_kernel() {
     for (granted, confirmed, end) in [(800, 300, 300), (200, 300, 200)] {
         let mut node = host(&["a"]);
         node.lease.granted = Some(NOW + ms(granted));
         node.lease.renewed(NOW + ms(confirmed));
         assert_eq!([end - 1, end].map(|at| node.lease_lapsed(NOW + ms(at))), [false, true]);
-        // A new incarnation has not asked for a lease yet.
+        // A new incarnation has not requested a lease yet.
         node.begin(NOW, 8);
         node.lease.renewed(NOW);
         assert_eq!((node.lease_end(), node.lease.confirmed), (None, None));
@@ -169,7 +172,7 @@ fn a_lease_lapses_at_the_end_that_the_kernel_is_known_to_have() {
 }
 
 #[test]
-fn when_a_report_was_published_is_known_for_a_lease() {
+fn publication_times_are_kept_for_one_lease() {
     let mut lease = Lease::default();
     for (seq, at) in [(4, 0), (5, 1), (6, 800)] {
         lease.published(seq, NOW + ms(at), ms(800));

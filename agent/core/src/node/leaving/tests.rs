@@ -1,4 +1,4 @@
-//! The end of a leave, and the host that serves last.
+//! Tests for completing a leave and for serving as a last resort.
 
 use alloc::vec::Vec;
 
@@ -13,7 +13,7 @@ fn leaves(node: &Node) -> Leave {
     }
 }
 
-/// A leaving host that still holds its slices, with open connections.
+/// Returns a leaving host that still has open connections in its slices.
 fn busy(others: &[&str]) -> Node {
     let mut node = host(others);
     node.held.entry("dns".into()).or_default().moving = set(&[1]);
@@ -22,7 +22,7 @@ fn busy(others: &[&str]) -> Node {
 }
 
 #[test]
-fn a_host_waits_for_its_connections_as_long_as_another_one_stays() {
+fn leaving_host_waits_for_connections_while_a_peer_remains() {
     let mut node = busy(&["a", "c"]);
     let late = NOW + node.leave_limit() * 5;
     node.try_to_stop(late, leaves(&node));
@@ -38,7 +38,7 @@ fn a_host_waits_for_its_connections_as_long_as_another_one_stays() {
 }
 
 #[test]
-fn a_host_that_is_the_only_one_of_its_cluster_ends_at_once() {
+fn single_host_cluster_exits_immediately() {
     let mut node = busy(&[]);
     node.try_to_stop(NOW, leaves(&node));
     node.try_to_stop(NOW, leaves(&node));
@@ -46,7 +46,7 @@ fn a_host_that_is_the_only_one_of_its_cluster_ends_at_once() {
 }
 
 #[test]
-fn a_definition_that_names_a_host_again_ends_a_leave_that_only_the_definition_had_begun() {
+fn re_adding_host_cancels_only_config_triggered_leave() {
     for (cause, phase) in [(Cause::TakenOut, true), (Cause::Outvoted, true), (Cause::Told, false)] {
         let mut node = host(&["a"]);
         node.leave(NOW, cause);
@@ -56,7 +56,7 @@ fn a_definition_that_names_a_host_again_ends_a_leave_that_only_the_definition_ha
 }
 
 #[test]
-fn who_serves_last_is_marked_where_all_know_that_rule() {
+fn marks_last_resort_hosts_only_if_all_peers_support_it() {
     let marked = |node: &Node| {
         let view = node.view.clone().unwrap();
         let last = view.members.into_iter().filter(|(_, member)| member.serves_last());
@@ -79,9 +79,9 @@ fn who_serves_last_is_marked_where_all_know_that_rule() {
     assert_eq!(marked(&node), ["a", "b"], "who joins does not serve");
 }
 
-/// With hosts missing, a joining host listens for two expiries.
+/// When hosts are missing, a joining host listens for two expiry periods.
 #[test]
-fn a_leaving_host_waits_longer_for_one_that_is_about_to_serve() {
+fn leave_timeout_is_longer_when_a_peer_is_about_to_serve() {
     let mut node = busy(&["a"]);
     report(&mut node, "a").state = HostState::Joining;
     assert_eq!(node.leave_limit(), node.expiry() * 2);
@@ -92,7 +92,7 @@ fn a_leaving_host_waits_longer_for_one_that_is_about_to_serve() {
 }
 
 #[test]
-fn a_leaving_host_does_not_serve_as_the_last_one_beside_hosts_of_another_version() {
+fn leaving_host_yields_to_hosts_with_other_protocol_version() {
     for (part, takes) in [(Part::None, true), (Part::Candidate, false), (Part::Serves, false)] {
         let mut node = busy(&["a"]);
         peer(&mut node, "a").alive = false;
