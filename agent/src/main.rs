@@ -1,4 +1,4 @@
-//! The `onemac` program: it reads the command line, executes the command and prints its error.
+//! The `onemac` binary. It parses the command line, runs the command and prints any error.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -9,8 +9,9 @@ use onemac::cli::{Cli, commands, complete, matches};
 fn main() -> ExitCode {
     complete::answer();
     let cli = Cli::from_arg_matches(&matches()).unwrap_or_else(|error| error.exit());
-    // A reader that closes the pipe early (`onemac slices | head`) ends the command quietly, as with other tools. SAFETY: called
-    // before any thread exists; the default action of SIGPIPE needs no handler.
+    // Exit quietly, as other tools do, if the reader closes the pipe early (`onemac slices | head`).
+    //
+    // SAFETY: no other thread exists yet, and restoring the default action for SIGPIPE installs no handler.
     unsafe {
         let _ = nix::sys::signal::signal(nix::sys::signal::SIGPIPE, nix::sys::signal::SigHandler::SigDfl);
     }
@@ -19,7 +20,7 @@ fn main() -> ExitCode {
     ExitCode::from(failure.code())
 }
 
-/// Prints to standard error, and gives up after a second if the reader is stuck.
+/// Prints to standard error, giving up after a second if the write blocks.
 fn say(text: String) {
     let (said, heard) = std::sync::mpsc::channel();
     std::thread::spawn(move || {

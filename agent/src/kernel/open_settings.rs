@@ -1,4 +1,5 @@
-//! Kernel settings that stay open for the check of each second: opening them costs several times as much as reading them.
+//! Keeps sysctl files open for the check that runs every second, because opening one costs several times as much as
+//! reading it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -8,13 +9,13 @@ use onemac_rules::sysctl::Sysctl;
 
 use super::sysctl::number;
 
-/// Open files by their paths below `/proc/sys`.
+/// Open sysctl files, keyed by their path relative to `/proc/sys`.
 #[derive(Debug, Default)]
 pub(super) struct OpenSettings(BTreeMap<String, File>);
 
 impl OpenSettings {
-    /// Whether the kernel certainly acts as all these settings say. If not, the files are closed: those of a device that was
-    /// removed or renamed cannot be read any more.
+    /// Returns whether all of these settings are known to be in effect. If not, closes the cached files, because those
+    /// of a removed or renamed interface can no longer be read.
     pub(super) fn are_met<'a>(&mut self, settings: impl IntoIterator<Item = &'a Sysctl>) -> bool {
         let are_met = settings.into_iter().all(|setting| self.is_met(setting) == Some(true));
         if !are_met {
@@ -50,7 +51,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn changes_show_through_open_files_and_on_a_new_device() {
+    fn cached_files_detect_value_changes_and_interface_renames() {
         let follow = || {
             follow_settings();
             Ok(())

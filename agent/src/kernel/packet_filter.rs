@@ -1,18 +1,18 @@
-//! Programs of the classic packet filter, for sockets that receive selected frames. An offset counts from the beginning of the
-//! Ethernet header.
+//! Classic BPF programs for filtering packet sockets. Offsets are relative to the start of the Ethernet header.
 
 use nix::libc;
 use socket2::SockFilter;
 
-/// Operations of ARP.
+/// ARP operation codes.
 pub const REQUEST: u32 = 1;
 pub const REPLY: u32 = 2;
-/// Protocol number of ICMPv6, and its types of neighbour discovery.
+/// The ICMPv6 protocol number and its neighbour discovery message types.
 pub const ICMPV6: u32 = 58;
 pub const SOLICITATION: u32 = 135;
 pub const ADVERTISEMENT: u32 = 136;
 
-/// Program that takes `bytes` of ARP frames with this operation, or with any, and of ICMPv6 messages of this type.
+/// Builds a filter that captures the first `bytes` bytes of ARP frames with the given operation (any if `None`) and of
+/// ICMPv6 messages of the given type.
 pub fn arp_or_icmpv6(operation: Option<u32>, kind: u32, bytes: u32) -> [SockFilter; 11] {
     [
         load(2, 12),
@@ -39,12 +39,12 @@ pub fn load(bytes: u32, from: u32) -> SockFilter {
     SockFilter::new((libc::BPF_LD | size | libc::BPF_ABS) as u16, 0, 0, from)
 }
 
-/// Compares the loaded value; skips `yes` instructions if it is equal, `no` if not.
+/// Skips `yes` instructions if the loaded value equals `value`, and `no` instructions otherwise.
 pub fn is(value: u32, yes: u8, no: u8) -> SockFilter {
     SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16, yes, no, value)
 }
 
-/// Ends the program: takes this many bytes of the frame; 0 rejects it.
+/// Returns from the program, capturing this many bytes of the frame. A value of 0 rejects the frame.
 pub fn take(bytes: u32) -> SockFilter {
     SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, bytes)
 }

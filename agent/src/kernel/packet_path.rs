@@ -1,9 +1,9 @@
-//! The packet path of a host: the service device, the rules, the settings, the shared device and its addresses. One function
-//! brings all of it into the wanted state, from any other: at the start, when the definition changes, and whenever another
-//! program has changed something.
+//! Reconciles a host's packet path, which consists of the service interface, the rules, the sysctls, and the macvlan
+//! interface with its addresses. A single function brings all of it from any state to the desired one. It runs at
+//! startup, on configuration changes, and whenever another process has changed something.
 //!
-//! The shared device is created down and comes up last, when the rules stand: the switch must not learn the cluster MAC, and no
-//! client of another host may get in.
+//! The macvlan is created in the down state and brought up last, once the rules are installed. Otherwise the switch
+//! could learn the cluster MAC, and this host could accept other hosts' clients.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -32,50 +32,51 @@ use crate::director::neighbours;
 use crate::observe::events::{Kind, News};
 use crate::util::error::Result;
 
-/// Interval of full checks. They are needed besides the notifications: the kernel sends none for changed settings, and some may
-/// be lost.
+/// Interval between full checks. Notifications alone are not enough, because the kernel sends none for sysctl changes
+/// and others can be lost.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time limit of a check, after which an answer of the kernel counts as lost.
+/// Timeout for a check, after which the kernel's reply is considered lost.
 const ANSWER: Duration = Duration::from_secs(30);
 
-/// Smallest MTU that carries IPv6, in bytes (RFC 8200, 5).
+/// Minimum MTU for IPv6, in bytes (RFC 8200, 5).
 pub const IPV6_MTU: u32 = 1280;
 
-/// Key of the warning that the service device does not take IPv6.
+/// Key of the warning that the service interface cannot use IPv6.
 const IPV6: &str = "IPv6";
 
-/// Key of the warning that own programs have no way to other hosts.
+/// Key of the warning that local clients have no route to other hosts.
 const PROGRAMS: &str = "own programs";
 
-/// Key of the warning that the kernel refuses the tc filters.
+/// Key of the warning that the kernel rejects the tc filters.
 const FENCE: &str = "fence";
 
-/// Repairs of the rules within the time of [`FIGHT`] that count as a fight. A firewall reload causes one or two, and costs
-/// only this host's clients a few milliseconds, so a burst of reloads is no reason to give slices up.
+/// Number of ruleset repairs within the [`FIGHT`] window that indicates interference by another process. A firewall
+/// reload causes one or two repairs and interrupts only this host's clients for a few milliseconds, so a burst of
+/// reloads should not make the host release its slices.
 const RULE_REPAIRS: usize = 100;
 
-/// Repairs within this time that show that another program works against the agent; that ends after the same time without a
-/// repair.
+/// This many repairs within this window indicate that another process keeps undoing the agent's changes. The condition
+/// clears after a full window without repairs.
 const FIGHT: (usize, Duration) = (20, Duration::from_secs(10));
 
-/// Wanted state of the packet path, and the devices on which it was last made.
+/// The desired state of the packet path, and the interfaces it was last set up on.
 pub(super) struct PacketPath {
-    /// Wanted rules, for the service device as the last check found it.
+    /// The desired rules, for the service interface as of the last check.
     pub wanted: Wanted,
-    /// Name of the service device in the definition.
+    /// Name of the service interface in the configuration.
     pub named: String,
-    /// Service device as the last check found it.
+    /// The service interface as of the last check.
     pub service: ServiceDevice,
-    /// Devices for which the rules were last made.
+    /// The interfaces for which the rules were last generated.
     pub based: Option<Base>,
-    /// Whether the rules were made anew and the XDP program of the device has not been checked since.
+    /// Whether the rules have been regenerated since the interface's XDP program was last checked.
     remade: bool,
-    /// Whether the rules were just replaced; the netfilter thread reads them back by itself.
+    /// Whether the rules were just replaced, in which case the netfilter thread verifies them on its own.
     pub replaced: bool,
-    /// Whether everything was removed and nothing may be made any more.
+    /// Whether the path has been torn down and must not be set up again.
     pub ended: bool,
-    /// Repairs of the rules so far, as the last check found them.
+    /// Total number of ruleset repairs as of the last check.
     rule_repairs: u64,
     fight: Fight,
     membership: Membership,
@@ -86,18 +87,18 @@ pub(super) struct PacketPath {
     fenced: Vec<u32>,
 }
 
-/// Facts about devices on which the rules depend.
+/// The interface properties that the rules depend on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Base {
-    /// Index, name and address of the service device.
+    /// Index, name and MAC address of the service interface.
     pub service: (u32, String, MacAddr),
-    /// Index of the shared device.
+    /// Index of the macvlan interface.
     pub shared: u32,
-    /// Address of the real servers' device, and index of the gateway's device on it.
+    /// MAC address of the interface facing the real servers, and the index of the gateway macvlan on top of it.
     pub gateway: Option<(MacAddr, u32)>,
 }
 
-/// Device that the agent has made, with its wanted settings.
+/// An interface created by the agent, with its desired settings.
 struct Made {
     name: &'static str,
     device: Device,
@@ -105,16 +106,16 @@ struct Made {
     addresses: Vec<IpAddr>,
 }
 
-/// State of the packet path, for the daemon.
+/// The state of the packet path, as reported to the daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathState {
-    /// Whether clients reach this host and meet the wanted rules: there is a carrier, and everything stands.
+    /// Whether the path is ready for client traffic, meaning that there is a carrier and everything is set up.
     pub up: bool,
-    /// Whether the service device has a carrier.
+    /// Whether the service interface has a carrier.
     pub carrier: bool,
     pub index: u32,
     pub mac: [u8; 6],
-    /// Present name, which may differ from the definition's.
+    /// Current interface name, which may differ from the configured one.
     pub name: String,
 }
 
@@ -144,7 +145,7 @@ impl PacketPath {
 }
 
 impl Kernel {
-    /// Brings everything into the wanted state; returns a description of each repair.
+    /// Brings everything into the desired state and returns a description of each repair.
     pub(super) async fn ensure(&self, path: &mut PacketPath) -> Result<Vec<String>> {
         let mut repairs = Vec::new();
         let service = self.follow(path).await?;
@@ -169,7 +170,7 @@ impl Kernel {
             self.sysctls.lock().rename(&path.wanted.device, &service.name)?;
             (path.wanted.device, path.wanted.device_mac) = (service.name.clone(), service.mac);
             path.wanted.indexes = indexes(&self.links, &service, &shared).await?;
-            // Unknown until the rules stand again.
+            // The base is unknown until the rules have been reinstalled.
             path.based = None;
             path.service = service.clone();
             self.outside.send_if_modified(|outside| {
@@ -189,7 +190,7 @@ impl Kernel {
             }
         }
         path.service = service;
-        // Even without a program to attach, the agent looks once for one of an earlier agent.
+        // Even with no XDP program to attach, check once for one left by a previous agent.
         if (self.xdp.is_wanted() || path.remade)
             && let Some(device) = self.links.by_index(path.service.index).await?
         {
@@ -212,7 +213,7 @@ impl Kernel {
             if !device.arp || device.mtu != *mtu {
                 let arp = if device.arp { "on" } else { "off" };
                 repairs.push(format!("{name} had MTU {} and ARP {arp}", device.mtu));
-                // The MTU comes first: a device too small for IPv6 has no settings of IPv6 either.
+                // Set the MTU first, because an interface whose MTU is too small for IPv6 has no IPv6 sysctls.
                 self.links.fit(name, device.index, *mtu).await?;
             }
         }
@@ -222,12 +223,13 @@ impl Kernel {
             let mut sysctls = self.sysctls.lock();
             repairs.extend(sysctls.make_way(&of_shared)?);
             repairs.extend(sysctls.apply(&of_service)?);
-            // The settings of the shared device vanish with it, so there is nothing to restore.
+            // The macvlan's sysctls are removed with it, so they do not need to be restored.
             repairs.extend(sysctl::apply_unremembered(&of_shared)?);
         }
         self.protect_other_interfaces(&own, path)?;
         if let Some(made) = all.iter().find(|made| !made.device.up) {
-            // The agent itself takes the devices down when the rules are gone.
+            // This does not count as a repair if the agent itself took the interfaces down because the rules were
+            // missing.
             if !self.gate.is_shut() {
                 repairs.push(format!("{} was down", made.name));
             }
@@ -247,7 +249,8 @@ impl Kernel {
         Ok(repairs)
     }
 
-    /// Attaches the second fence to these interfaces. A kernel without it can still serve, so a failure is only a warning.
+    /// Attaches the secondary fence to these interfaces. The host can still serve without it, so a failure only raises
+    /// a warning.
     async fn ensure_fences(
         &self,
         path: &mut PacketPath,
@@ -281,7 +284,8 @@ impl Kernel {
         self.warnings.set(FENCE, what, advice);
     }
 
-    /// Applies the settings that depend on the addresses of other interfaces. Those may change at any time, so this is no repair.
+    /// Applies the sysctls that depend on other interfaces' addresses. Those addresses can change at any time, so this
+    /// does not count as a repair.
     fn protect_other_interfaces(&self, own: &[HostAddress], path: &PacketPath) -> Result<()> {
         let sources = host_addresses::source_settings(own, &path.wanted.vips);
         let mut sysctls = self.sysctls.lock();
@@ -308,8 +312,8 @@ impl Kernel {
         );
     }
 
-    /// Whether the service device takes IPv6, if a shared address needs it. A host without IPv6 goes on with IPv4, and other
-    /// hosts own its slices if IPv6 clients reach them.
+    /// Returns `false` if there is an IPv6 VIP but the service interface cannot use IPv6. Such a host continues with
+    /// IPv4 only, and other hosts take over its slices if IPv6 clients can reach them.
     fn judge_ipv6(&self, vips: &[IpAddr], service: &ServiceDevice) -> Result<bool> {
         let refused = refuses_ipv6(service).filter(|_| vips.iter().any(IpAddr::is_ipv6));
         self.lacks_ipv6.store(refused.is_some(), Ordering::Relaxed);
@@ -324,7 +328,8 @@ impl Kernel {
         Ok(true)
     }
 
-    /// Finds the service device, also under a new name; if it is gone, the device that has the definition's name.
+    /// Finds the service interface, even if it was renamed. If it was deleted, falls back to the interface with the
+    /// configured name.
     async fn follow(&self, path: &PacketPath) -> Result<ServiceDevice> {
         let before = &path.service;
         let mut device = self.links.by_index(before.index).await?;
@@ -371,7 +376,7 @@ impl Kernel {
         Ok(device)
     }
 
-    /// Checks the packet path repeatedly until everything is removed or the receiver is dropped.
+    /// Spawns a task that keeps checking the packet path until it is torn down or the receiver is dropped.
     pub fn guard(self: &Arc<Self>, first: PathState) -> watch::Receiver<PathState> {
         let (tell, state) = watch::channel(first);
         let kernel = Arc::clone(self);
@@ -386,7 +391,7 @@ impl Kernel {
                     (!path.fight.on).then(|| ([path.service.index, shared], path.named.clone()))
                 };
                 if interest.is_none() {
-                    // An unread queue would fill the memory.
+                    // Unsubscribe, because an unread queue would grow without bound.
                     events = None;
                 }
                 let (of, named) = interest.clone().unwrap_or_default();
@@ -395,7 +400,8 @@ impl Kernel {
                     _ = tick.tick() => {}
                     goes_on = news(&mut events, &of, &watched), if interest.is_some() => {
                         if !goes_on {
-                            // The socket is lost, and perhaps notifications with it: the next check opens another.
+                            // The socket has failed and notifications may have been lost. The next check opens a new
+                            // one.
                             events = None;
                             tick.tick().await;
                         }
@@ -415,7 +421,7 @@ impl Kernel {
         state
     }
 
-    /// Checks everything once and repairs what can be repaired; none if everything is removed.
+    /// Checks everything once and repairs what it can. Returns `None` if the path has been torn down.
     async fn maintain(&self) -> Option<PathState> {
         let mut path = self.path.lock().await;
         if path.ended {
@@ -423,8 +429,8 @@ impl Kernel {
         }
         let mut outcome = self.ensure_patiently(&mut path).await;
         if outcome.is_err() {
-            // Another program may have made a change at this very moment and torn the kernel's answer. Or the connection to the
-            // kernel has failed, which is permanent.
+            // A concurrent change by another process may have made the kernel's reply inconsistent, or the netlink
+            // connection may have failed permanently. Reconnect and retry once.
             self.reconnect();
             outcome = self.ensure_patiently(&mut path).await;
         }
@@ -454,8 +460,8 @@ impl Kernel {
         Some(path.state(up))
     }
 
-    /// Calls [`Self::ensure`], and again when the kernel does not answer: the answer is lost, or another program holds the
-    /// kernel's lock, which costs this host nothing.
+    /// Calls [`Self::ensure`] and retries whenever the kernel does not reply in time. That happens if the reply is lost
+    /// or another process holds the kernel's lock, which does not affect this host's traffic.
     pub(super) async fn ensure_patiently(&self, path: &mut PacketPath) -> Result<Vec<String>> {
         loop {
             if let Ok(outcome) = tokio::time::timeout(ANSWER, self.ensure(path)).await {
@@ -469,7 +475,7 @@ impl Kernel {
         }
     }
 
-    /// Opens a new connection to the kernel; if that fails, the old one stays.
+    /// Opens a new netlink connection, keeping the old one if that fails.
     fn reconnect(&self) {
         if let Err(error) = self.links.reconnect() {
             tracing::warn!("{error}");
@@ -500,18 +506,19 @@ impl Kernel {
         }
     }
 
-    /// Returns the state of the path right after its creation.
+    /// Returns the state of the path immediately after setup.
     pub async fn path_state(&self) -> PathState {
         let path = self.path.lock().await;
         path.state(path.service.carrier)
     }
 }
 
-/// Says why the service device cannot take IPv6. Packets for a shared address come in by that device, so its settings count.
+/// Returns the reason why the service interface cannot use IPv6, if any. Its settings matter because VIP packets arrive
+/// through it.
 fn refuses_ipv6(ServiceDevice { name, mtu, .. }: &ServiceDevice) -> Option<Problem> {
     let setting = format!("net/ipv6/conf/{name}/disable_ipv6");
     let (what, first) = match sysctl::read(&setting) {
-        // Below this MTU the kernel disables IPv6 on a device (RFC 8200, 5).
+        // The kernel disables IPv6 on an interface with a smaller MTU (RFC 8200, 5).
         _ if *mtu < IPV6_MTU => (
             format!("{name} has an MTU of {mtu}, and IPv6 needs {IPV6_MTU}"),
             format!("run `ip link set {name} mtu 1500`"),
@@ -532,7 +539,8 @@ async fn news(events: &mut Option<Events>, of: &[u32], named: &[&str]) -> bool {
     }
 }
 
-/// Creates the device of the servers' gateway, down, or takes the one that exists; returns it after the device below it.
+/// Creates the real servers' gateway macvlan in the down state, or reuses the existing one. Returns the parent
+/// interface and the macvlan.
 pub(super) async fn gateway_device(
     links: &Links,
     wanted: &mut Wanted,
@@ -544,7 +552,7 @@ pub(super) async fn gateway_device(
     Ok(Some((on, device)))
 }
 
-/// Returns the device on which the real servers of this gateway are.
+/// Returns the interface that faces this gateway's real servers.
 pub(super) async fn servers_device(links: &Links, gateway: &Gateway) -> Result<ServiceDevice> {
     match links.by_name(&gateway.device).await? {
         Some(device) => device.service(),
@@ -562,22 +570,22 @@ pub(super) async fn indexes(links: &Links, service: &ServiceDevice, shared: &Dev
     Ok(Indexes { device: service.index, macvlan_on_bridge })
 }
 
-/// Returns the facts about the gateway on which the rules depend.
+/// Returns the gateway properties that the rules depend on.
 pub(super) fn side(gateway: &Option<(ServiceDevice, Device)>) -> Option<(MacAddr, u32)> {
     gateway.as_ref().map(|(on, device)| (on.mac, device.index))
 }
 
-/// Returns the indices of the devices that the agent has made.
+/// Returns the indices of the interfaces that the agent created.
 pub(super) fn indices(shared: &Device, gateway: &Option<(ServiceDevice, Device)>) -> Vec<u32> {
     [shared].into_iter().chain(gateway.iter().map(|(_, device)| device)).map(|device| device.index).collect()
 }
 
-/// Returns the addresses of the shared device: the shared ones, and the group that hosts have joined, if there is one.
+/// Returns the macvlan's addresses, which are the VIPs plus the cluster's multicast group, if any.
 pub(super) fn addresses(wanted: &Wanted) -> Vec<IpAddr> {
     wanted.vips.iter().copied().chain(joined_group(wanted.cluster_mac).map(IpAddr::V4)).collect()
 }
 
-/// Returns the settings that the host needs to translate destinations for real servers, if it does.
+/// Returns the sysctls that the host needs to DNAT traffic to real servers, if it does so.
 async fn forwarding(wanted: &Wanted) -> Result<Vec<Sysctl>> {
     let servers = wanted.forwards.iter().flat_map(|forward| &forward.servers);
     let address = |server: &RealServer| match server.at {
@@ -595,7 +603,8 @@ async fn forwarding(wanted: &Wanted) -> Result<Vec<Sysctl>> {
     Ok(onemac_rules::sysctl::forwarding(devices.iter().map(String::as_str), has_v4, has_v6))
 }
 
-/// Returns the settings of the devices that the agent has made, and those of the devices below them and of the host.
+/// Returns two lists of sysctls: those of the interfaces that the agent created, and those of their parent interfaces
+/// and the host.
 fn settings(wanted: &Wanted, takes_v6: bool) -> (Vec<Sysctl>, Vec<Sysctl>) {
     let of_made = |path: &str| {
         [&names().shared, &names().gateway].iter().any(|device| path.contains(&format!("/{device}/")))
@@ -603,7 +612,7 @@ fn settings(wanted: &Wanted, takes_v6: bool) -> (Vec<Sysctl>, Vec<Sysctl>) {
     onemac_rules::sysctl::of(wanted, takes_v6).into_iter().partition(|s| of_made(&s.path))
 }
 
-/// Recent repairs, which show whether another program works against the agent.
+/// Tracks recent repairs to detect another process that keeps undoing the agent's changes.
 #[derive(Debug, Default)]
 struct Fight {
     repairs: VecDeque<Instant>,
@@ -613,7 +622,7 @@ struct Fight {
 }
 
 impl Fight {
-    /// Notes a check of the packet path. `rules` counts the repairs of the rules since the start.
+    /// Records a check of the packet path. `rules` is the total number of ruleset repairs since startup.
     fn note(&mut self, now: Instant, repaired: bool, rules: u64) {
         let (many, span) = FIGHT;
         let rules = rules.saturating_sub(std::mem::replace(&mut self.rules, rules));
@@ -637,7 +646,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frequent_repairs_are_a_fight_until_they_stop() {
+    fn frequent_repairs_count_as_interference_until_they_stop() {
         let (start, mut fight) = (Instant::now(), Fight::default());
         let at = |ms| start + Duration::from_millis(ms);
         (0..19).for_each(|n| fight.note(at(n * 50), true, 0));
@@ -654,7 +663,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_of_firewall_reloads_is_no_fight_but_a_loop_is() {
+    fn tolerates_firewall_reload_burst_but_not_a_loop() {
         let (now, mut fight) = (Instant::now(), Fight::default());
         fight.note(now, false, 40);
         assert!(!fight.on);

@@ -1,5 +1,6 @@
-//! The kernel's IPv4 reverse-path check, `rp_filter`. If it is strict and replies to distant clients leave through another
-//! interface than the service interface, this host drops their requests, although the delivery probes of its neighbours pass.
+//! Monitors the kernel's IPv4 reverse path filter, `rp_filter`. If it is strict and replies to remote clients leave
+//! through an interface other than the service interface, this host drops their requests, even though delivery probes
+//! from its neighbours get through.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -15,27 +16,29 @@ use super::rtnl::{self, attribute};
 use super::sysctl;
 use crate::observe::warnings::Warnings;
 
-/// Key of the warning about the reverse-path check.
+/// Key of the warning about reverse path filtering.
 const KEY: &str = "rp_filter";
 
-/// An address that only a default route leads to. It is reserved for benchmarks (RFC 2544), and nothing is sent to it.
+/// An address that only a default route should match. It is reserved for benchmarking (RFC 2544), and nothing is sent
+/// to it.
 const DISTANT_CLIENT: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 254);
 
-/// Drops within this time that must be clients' packets; every machine gets a stray packet now and then.
+/// This many drops within this window are assumed to be client traffic. Every machine receives an occasional stray
+/// packet.
 const CLIENTS: u64 = 10;
 const WITHIN: Duration = Duration::from_secs(10);
 
-/// Packets dropped by the strict check.
+/// Tracks packets dropped by strict reverse path filtering.
 #[derive(Debug, Default)]
 struct Drops {
-    /// Start of the present count, and total at that time.
+    /// Start time of the current window, and the drop count at that time.
     counted: Option<(Instant, u64)>,
-    /// Whether clients' packets were among them.
+    /// Whether the dropped packets included client traffic.
     clients: bool,
 }
 
 impl Drops {
-    /// Notes the packets dropped since the boot; none: the check is not strict.
+    /// Records the number of packets dropped since boot. `None` means that the filter is not strict.
     fn note(&mut self, at: Instant, dropped: Option<u64>) {
         let Some(dropped) = dropped else { return *self = Drops::default() };
         let (since, before) = *self.counted.get_or_insert((at, dropped));
@@ -46,16 +49,16 @@ impl Drops {
     }
 }
 
-/// A route to distant clients that does not use the service interface.
+/// A route to remote clients that does not use the service interface.
 #[derive(Clone, Debug)]
 pub(super) struct ReturnRoute {
     pub interface: String,
-    /// Whether other routes lead to a router on the service interface, so that the real clients may all be there.
+    /// Whether other routes use a router on the service interface, in which case all actual clients may be behind it.
     pub has_routed_clients: bool,
 }
 
-/// Returns the interfaces through which the kernel replies to a distant client, from the first of these sources that it accepts.
-/// This is the lookup that the check makes, so it follows policy routing.
+/// Returns the interfaces through which the kernel would reply to a remote client, using the first of these source
+/// addresses that it accepts. The filter performs the same lookup, so this respects policy routing.
 pub(super) async fn interfaces_to_clients(handle: &Handle, sources: Vec<IpAddr>) -> Vec<u32> {
     for source in sources {
         let Ok(mut query) = rtnl::route_to(DISTANT_CLIENT.into()) else { break };
@@ -72,26 +75,27 @@ pub(super) async fn interfaces_to_clients(handle: &Handle, sources: Vec<IpAddr>)
     Vec::new()
 }
 
-/// Whether the check drops clients' packets. Clones share the state.
+/// Tracks whether reverse path filtering drops client packets. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct ReversePath {
     drops: Arc<Mutex<Drops>>,
-    /// Name of the service interface, and the route to distant clients if it uses another one.
+    /// Name of the service interface, and the route to remote clients if it uses a different interface.
     routes: Arc<Mutex<(String, Option<ReturnRoute>)>>,
 }
 
 impl ReversePath {
-    /// Notes the routes and checks the settings.
+    /// Records the current route and checks the sysctls.
     pub(super) fn judge(&self, service: &str, route: Option<ReturnRoute>, warnings: &Warnings) {
         *self.routes.lock() = (service.to_owned(), route);
         self.look(warnings);
     }
 
-    /// Reads the settings, and warns. The kernel sends no notification of their changes.
+    /// Reads the sysctls and updates the warning. They must be polled because the kernel sends no notification when
+    /// they change.
     pub(super) fn look(&self, warnings: &Warnings) {
         let (service, route) = self.routes.lock().clone();
         let value = |device: &str| sysctl::read(&format!("net/ipv4/conf/{device}/rp_filter")).unwrap_or(0);
-        // The larger value counts.
+        // The kernel uses the larger of the two values.
         let route = route.filter(|_| value("all").max(value(&service)) == 1);
         let dropped = route.as_ref().and_then(|_| dropped(&fs::read_to_string("/proc/net/netstat").ok()?));
         self.drops.lock().note(Instant::now(), dropped);
@@ -108,13 +112,15 @@ impl ReversePath {
         warnings.set(KEY, what, advice);
     }
 
-    /// Whether this host certainly drops clients' packets. Where all clients are on its own network, it has dropped none yet.
+    /// Returns whether this host is known to drop client packets. This stays `false` as long as all clients are on its
+    /// own network.
     pub fn drops_clients(&self) -> bool {
         self.drops.lock().clients
     }
 }
 
-/// Reads the number of packets dropped since the boot. The file has a line of names and one of numbers.
+/// Parses the number of packets dropped since boot from `/proc/net/netstat`, which has a line of names followed by a
+/// line of values.
 fn dropped(netstat: &str) -> Option<u64> {
     let mut lines = netstat.lines().filter(|line| line.starts_with("TcpExt:"));
     let [names, numbers] = [lines.next()?, lines.next()?].map(str::split_whitespace);
@@ -126,20 +132,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strays_are_no_clients() {
+    fn stray_packets_are_not_counted_as_clients() {
         let (start, mut drops) = (Instant::now(), Drops::default());
         let mut note = |second, dropped| {
             drops.note(start + Duration::from_secs(second), dropped);
             drops.clients
         };
-        // One drop every two seconds, for an hour; 1,000 before the check was strict.
+        // Simulate one drop every two seconds for an hour, on top of 1,000 earlier drops.
         assert!(!(0..3600).any(|second| note(second, Some(1000 + second / 2))));
         assert!(note(3601, Some(2815)) && note(4000, Some(2815)), "until the setting is right");
         assert!(!note(4001, None) && !note(4002, Some(2815)));
     }
 
     #[test]
-    fn the_counter_is_found() {
+    fn parses_drop_counter() {
         let text = "TcpExt: SyncookiesSent IPReversePathFilter TCPSACKReneging\nTcpExt: 3 17 5\nIpExt: InNoRoutes\nIpExt: 0\n";
         assert_eq!(dropped(text), Some(17));
         assert_eq!(dropped("TcpExt: SyncookiesSent\nTcpExt: 3\n"), None);

@@ -1,9 +1,9 @@
-//! The agent's routes. There are no routing rules and no tables of its own, so the host's routing policy stays as it is.
+//! Manages the agent's routes. The agent adds no routing rules or tables, so the host's routing policy is unaffected.
 //!
-//! Each VIP gets a local route that takes precedence over the kernel's. It gives local clients the host's own address as their
-//! source, so that another host can serve them (`rules/src/wanted/hairpin.rs`), and it names the service interface, so that
-//! servers which are bound to that interface accept them and the health checks. A VIP with a prefix length also gets a route
-//! to its subnet.
+//! Each VIP gets a local route that takes precedence over the kernel's. It gives local clients the host's own address
+//! as their source, so that another host can serve them (`rules/src/wanted/hairpin.rs`). It also names the service
+//! interface, so that servers bound to that interface accept local clients and health checks. A VIP with a prefix
+//! length also gets a route to its subnet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,17 +25,17 @@ use crate::util::error::Result;
 
 const _: () = assert!(HERE == onemac_checks::HERE && CHECKS_GROUP == onemac_checks::GROUP);
 
-/// Identifies the agent's routes: `ip route show table all proto 147`.
+/// Protocol number that identifies the agent's routes. List them with `ip route show table all proto 147`.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(147);
-/// The kernel's table of the host's own addresses (linux/rtnetlink.h).
+/// The kernel's `local` routing table (linux/rtnetlink.h).
 pub(super) const LOCAL_TABLE: u8 = 255;
 /// Metric of subnet routes. It is high, so that the host's own route to the same subnet wins.
 const SUBNET_METRIC: u32 = 7947;
 
-/// A route of the agent.
+/// A route managed by the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Route {
-    /// Whether it is a local route to a VIP, and not a route to a subnet.
+    /// Whether this is a local route to a VIP, as opposed to a subnet route.
     is_local: bool,
     to: IpNet,
     interface: u32,
@@ -44,7 +44,7 @@ pub(super) struct Route {
     mtu: Option<u32>,
 }
 
-/// Returns the routes for these VIPs. `own` are the host's addresses on the service interface.
+/// Returns the routes for these VIPs. `own` lists the host's addresses on the service interface.
 pub(super) fn wanted(
     vips: &[IpAddr],
     prefixes: &BTreeMap<IpAddr, u8>,
@@ -62,7 +62,8 @@ pub(super) fn wanted(
             source: None,
             mtu: None,
         };
-        // No IPv6 route can precede the kernel's, which has metric 0. This one replaces it, and vanishes with the interface.
+        // No IPv6 route can take precedence over the kernel's, which has metric 0. This one replaces it and is removed
+        // with the interface.
         routes.extend(vip.is_ipv6().then_some(local));
         if let Some(own) = own.iter().find(|own| own.is_ipv4() == vip.is_ipv4()) {
             let (interface, metric) = (service.index, u32::from(vip.is_ipv6()));
@@ -91,7 +92,8 @@ impl Links {
                     self.route_used_for(route.to.addr()).await.is_some_and(|used| used.is_local)
                 }
                 true => self.route_used_for(route.to.addr()).await == Some(*route),
-                // A lookup could find a better route of the host.
+                // Try to add the route instead of looking it up, because a lookup could match a better route on the
+                // host.
                 false => self.request(NewRoute(route.message()), NLM_F_CREATE).await == Err(Errno::EEXIST),
             };
             if !is_there {
@@ -101,14 +103,14 @@ impl Links {
         true
     }
 
-    /// Makes these the only routes of this instance.
+    /// Replaces this instance's routes with `wanted`.
     pub(super) async fn set_routes(&self, wanted: &BTreeSet<Route>) -> Result<()> {
         let found = self.routes_of_instance().await?;
         for stale in found.difference(wanted) {
             self.delete_route(stale).await?;
         }
         for route in wanted.difference(&found) {
-            // Without `NLM_F_APPEND`, an IPv4 route goes before others with the same metric.
+            // Without `NLM_F_APPEND`, an IPv4 route is inserted before others with the same metric.
             match self.request(NewRoute(route.message()), NLM_F_CREATE).await {
                 Ok(()) | Err(Errno::EEXIST) => {}
                 Err(errno) => return Err(failed!("cannot add the route to {}: {}", route.to, errno.desc())),
@@ -117,14 +119,14 @@ impl Links {
         for replacement in wanted.iter().filter(|route| route.is_local && route.source.is_none()) {
             let mut kernels = Route { metric: 0, ..*replacement }.message();
             kernels.header.protocol = RouteProtocol::Kernel;
-            // It is usually gone already.
+            // Ignore errors, since the route has usually been removed already.
             let _ = self.request(DelRoute(kernels), 0).await;
         }
         Ok(())
     }
 
-    /// Removes the local routes that would outlive the macvlan interface. To be called before another release takes over:
-    /// 0.2.0 would never remove them, and the host would keep the VIPs after that agent has stopped.
+    /// Removes the local routes that would outlive the macvlan interface. Call this before another release takes over,
+    /// because 0.2.0 would never remove them and the host would keep the VIPs after that agent stopped.
     pub async fn forget_ways_out(&self, keep: &[IpAddr]) -> Result<()> {
         let goes = |route: &&Route| route.source.is_some() && !keep.contains(&route.to.addr());
         for route in self.routes_of_instance().await?.iter().filter(goes) {
@@ -141,7 +143,7 @@ impl Links {
     ) -> Result<Vec<RouteMessage>> {
         let mut all = RouteMessage::default();
         all.header.address_family = family(is_ipv4);
-        // A kernel without IPv6 answers with the routes of all other families.
+        // A kernel without IPv6 returns the routes of all other families instead.
         let keep = |route: &RouteMessage| route.header.address_family == family(is_ipv4) && keep(route);
         let _alone = self.alone().await;
         let routes =
@@ -174,7 +176,8 @@ impl Links {
     }
 
     async fn delete_route(&self, route: &Route) -> Result<()> {
-        // The kernel reports metrics that it was not given, and refuses a deletion in which they differ.
+        // Omit the MTU. The kernel reports metrics that were never set, and rejects a deletion whose metrics do not
+        // match.
         match self.request(DelRoute(Route { mtu: None, ..*route }.message()), 0).await {
             Ok(()) | Err(Errno::ESRCH | Errno::ENODEV) => Ok(()),
             Err(errno) => Err(failed!("cannot delete the route to {}: {}", route.to, errno.desc())),

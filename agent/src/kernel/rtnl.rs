@@ -1,4 +1,4 @@
-//! Helpers for rtnetlink: opening a connection, reading attributes of messages, and wording failures.
+//! Helpers for opening rtnetlink connections, reading message attributes and formatting errors.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use rtnetlink::{Handle, RouteMessageBuilder};
 
 use crate::util::error::{Failure, Result};
 
-/// Protocol of our routes and rules. systemd-networkd removes those of any other whenever it starts.
+/// Protocol of our routes and rules. systemd-networkd removes those with any other protocol whenever it starts.
 pub const OURS: RouteProtocol = RouteProtocol::Kernel;
 
 /// Returns the value of the first attribute of this kind in a list.
@@ -22,7 +22,7 @@ macro_rules! attribute {
 }
 pub(crate) use attribute;
 
-/// Opens a connection, which the present runtime serves.
+/// Opens an rtnetlink connection and spawns it on the current runtime.
 pub fn connect() -> Result<Handle> {
     let (connection, handle, _) = rtnetlink::new_connection().map_err(cannot!("open a netlink socket"))?;
     tokio::spawn(connection);
@@ -33,7 +33,7 @@ pub fn family(is_ipv4: bool) -> AddressFamily {
     if is_ipv4 { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
-/// Returns the IP address that a route names.
+/// Converts a route address to an IP address.
 pub fn ip(address: &RouteAddress) -> Option<IpAddr> {
     match *address {
         RouteAddress::Inet(v4) => Some(v4.into()),
@@ -42,13 +42,13 @@ pub fn ip(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-/// Returns the beginning of a route to one address.
+/// Returns a minimal message for a host route to this address.
 pub fn route_to(address: IpAddr) -> Result<RouteMessage> {
     let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, host_prefix(&address));
     Ok(route.map_err(Failure::failed)?.build())
 }
 
-/// Returns the prefix length of a single address.
+/// Returns the prefix length of a host route to this address.
 pub fn host_prefix(address: &IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
@@ -57,7 +57,7 @@ pub fn destination(route: &RouteMessage) -> Option<IpAddr> {
     ip(attribute!(route.attributes, RouteAttribute::Destination)?)
 }
 
-/// Whether a route, or one of its next hops, with these attributes leads through a gateway.
+/// Returns whether the attributes of a route or next hop include a gateway.
 pub fn has_gateway(attributes: &[RouteAttribute]) -> bool {
     attributes.iter().any(|a| matches!(a, RouteAttribute::Gateway(_) | RouteAttribute::Via(_)))
 }

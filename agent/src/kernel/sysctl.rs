@@ -1,4 +1,4 @@
-//! Kernel settings: read, compare, write, remember, restore.
+//! Reads and writes sysctls, and saves their original values so that they can be restored.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -16,14 +16,14 @@ use crate::storage::files;
 use crate::storage::files::Origin;
 use crate::util::error::Result;
 
-/// Former values of the settings that outlive the agent. Kept in the run directory, so that `onemac clean` can restore them after
-/// an agent was killed.
+/// The original values of changed sysctls that outlive the agent. They are stored in the run directory so that `onemac
+/// clean` can restore them after an agent is killed.
 pub struct Changed {
     file: PathBuf,
     former: Vec<Former>,
 }
 
-/// Contents of the file.
+/// Contents of the state file.
 #[derive(Serialize, Deserialize)]
 struct Record {
     #[serde(flatten)]
@@ -36,14 +36,14 @@ struct Former {
     path: String,
     was: u32,
     now: u32,
-    /// Whether the host already forwarded on all devices.
+    /// Whether forwarding was already enabled on all interfaces.
     #[serde(default)]
     forwarded: bool,
 }
 
 impl Changed {
-    /// Loads the settings that an earlier run in this directory changed and did not restore. An unreadable file is moved aside:
-    /// its contents are lost in any case.
+    /// Loads the sysctls that a previous run in this directory changed and did not restore. An unreadable file is
+    /// renamed, since its contents cannot be recovered anyway.
     pub fn load(run_dir: &Path, warnings: &Warnings) -> Result<Self> {
         Self::of_file(run_dir.join("sysctls.json"), warnings)
     }
@@ -62,7 +62,7 @@ impl Changed {
         self.former.iter().map(|f| f.path.clone()).collect()
     }
 
-    /// Sets the wanted values after noting the former ones; returns a description of each change.
+    /// Saves the original values and sets the desired ones. Returns a description of each change.
     pub fn apply(&mut self, settings: &[Sysctl]) -> Result<Vec<String>> {
         let mut changed = Vec::new();
         for setting in settings {
@@ -74,7 +74,7 @@ impl Changed {
         Ok(changed)
     }
 
-    /// Restores the settings with this name, except those in `wanted`, after the reason for them has gone.
+    /// Restores the sysctls with this name that are no longer needed, meaning those not in `wanted`.
     pub fn release(&mut self, name: &str, wanted: &[Sysctl]) -> Result<()> {
         let goes = |former: &mut Former| {
             former.path.rsplit('/').next() == Some(name)
@@ -89,7 +89,7 @@ impl Changed {
         if released.is_empty() { Ok(()) } else { self.save() }
     }
 
-    /// Follows a rename of the device: the paths of its settings change too.
+    /// Updates the saved sysctl paths after an interface is renamed.
     pub fn rename(&mut self, from: &str, to: &str) -> Result<()> {
         let (from, to) = (format!("/conf/{from}/"), format!("/conf/{to}/"));
         let moved: Vec<&mut Former> = self.former.iter_mut().filter(|f| f.path.contains(&from)).collect();
@@ -100,8 +100,8 @@ impl Changed {
         self.save()
     }
 
-    /// Where a setting for all devices overrides these, clears it and sets its value on each other device and on later ones
-    /// instead, so that nothing changes for them.
+    /// Clears any `all` sysctl that would override these settings. Its value is first copied to every other interface
+    /// and to the default for new ones, so that their behaviour does not change.
     pub fn make_way(&mut self, settings: &[Sysctl]) -> Result<Vec<String>> {
         let mut changed = Vec::new();
         for setting in settings {
@@ -117,7 +117,7 @@ impl Changed {
                 dotted(all)
             );
             for path in each_device(all)? {
-                // A device may go at any moment, and its settings with it.
+                // An interface and its sysctls can disappear at any time.
                 let Ok(own) = read(&path) else { continue };
                 if path != setting.path && own < value {
                     self.remember(&path, own, value)?;
@@ -133,11 +133,11 @@ impl Changed {
 
     fn remember(&mut self, path: &str, was: u32, now: u32) -> Result<()> {
         if self.former.iter().any(|f| f.path == path && f.now == now) {
-            // Another program has reset the value. A full disk is no reason not to set it again.
+            // Another process has reset the value. Skip saving, so that a full disk cannot prevent setting it again.
             return Ok(());
         }
         let before = self.former.clone();
-        // The value that an earlier run noted is the original one.
+        // If an earlier run saved a value, keep it, since that is the original.
         match self.former.iter_mut().find(|f| f.path == path) {
             Some(former) => former.now = now,
             None => {
@@ -148,10 +148,10 @@ impl Changed {
         self.save().inspect_err(|_| self.former = before)
     }
 
-    /// Restores the former values, except those that another program has changed since. Other instances rely on settings that
-    /// they found made, so the values are left to the last one.
+    /// Restores the original values, except those that another process has changed since. Other instances may rely on
+    /// sysctls that were already set, so the last instance to stop restores them.
     pub fn restore(&mut self) -> Result<()> {
-        // Two instances may end at the same moment. A lock that cannot be had is no reason to restore nothing.
+        // Two instances may stop at the same time. Restore the values even if the lock cannot be acquired.
         let _common = Lock::take_common();
         let mut left = Self::of_file(common_file("sysctls")?, &Warnings::default())?;
         if instance::has_others() {
@@ -164,7 +164,7 @@ impl Changed {
         self.write_former()
     }
 
-    /// Takes another list's former values. Two changes of one setting in a row become one.
+    /// Moves the saved values from `other` into this list, merging consecutive changes to the same sysctl.
     fn take_from(&mut self, other: &mut Self) {
         for new in std::mem::take(&mut other.former) {
             match self.former.iter_mut().find(|known| known.path == new.path) {
@@ -176,12 +176,13 @@ impl Changed {
         }
     }
 
-    /// Writes the former values and removes their file.
+    /// Writes the original values back and removes the state file.
     fn write_former(&mut self) -> Result<()> {
         let mut failure = Ok(());
         for former in std::mem::take(&mut self.former).into_iter().rev() {
             match read(&former.path) {
-                // The kernel has then set the value for each device, and it is no longer the agent's.
+                // Enabling forwarding globally overwrote the value on every interface, so it is no longer ours to
+                // restore.
                 Ok(_) if !former.forwarded && forwards_on_all(&former.path) => {
                     tracing::info!(
                         "forwarding is now enabled on all interfaces, so {} is not restored",
@@ -195,7 +196,7 @@ impl Changed {
                         former.path
                     );
                 }
-                // The device is gone, and its settings with it.
+                // The interface and its sysctls no longer exist.
                 Err(_) => {}
             }
         }
@@ -214,7 +215,7 @@ impl Changed {
     }
 }
 
-/// Moves a broken file aside and keeps it for the operator.
+/// Renames a corrupt file so that the operator can inspect it.
 fn put_aside(file: &Path, error: &serde_json::Error, warnings: &Warnings) -> Result<()> {
     let aside = file.with_extension("json.broken");
     fs::rename(file, &aside).map_err(cannot!("rename the damaged file {}", file.display()))?;
@@ -234,8 +235,8 @@ fn put_aside(file: &Path, error: &serde_json::Error, warnings: &Warnings) -> Res
     Ok(())
 }
 
-/// Fails if this host drops what clients of such addresses send it to forward by this device. The agent leaves these settings to
-/// the operator: it does not know where the host may forward to.
+/// Fails if IP forwarding is disabled on this interface for the address family of any VIP. The agent leaves enabling it
+/// to the operator, because it does not know where the host is allowed to forward traffic.
 pub fn ensure_forwards(device: &str, vips: &[IpAddr]) -> Result<()> {
     for (is_v4, version, all) in
         [(true, "ipv4", "ipv4.ip_forward"), (false, "ipv6", "ipv6.conf.all.forwarding")]
@@ -251,18 +252,18 @@ pub fn ensure_forwards(device: &str, vips: &[IpAddr]) -> Result<()> {
     Ok(())
 }
 
-/// Lets a network namespace without an operator forward everything.
+/// Enables all IP forwarding. This is meant for temporary network namespaces, which no operator configures.
 pub fn forward_all() -> Result<()> {
     write("net/ipv4/ip_forward", 1).and(write("net/ipv6/conf/all/forwarding", 1))
 }
 
-/// Whether this path is the forwarding of one device while that of all devices is on.
+/// Returns whether this path is a per-interface forwarding sysctl and forwarding is enabled globally.
 fn forwards_on_all(path: &str) -> bool {
     let one = path.split_once("/conf/").filter(|(_, rest)| rest.ends_with("/forwarding"));
     one.is_some_and(|(version, _)| read(&format!("{version}/conf/all/forwarding")).is_ok_and(|all| all == 1))
 }
 
-/// Returns the same setting of every device, first that of future devices.
+/// Returns the path of this sysctl for every interface, starting with the default for new interfaces.
 fn each_device(all: &str) -> Result<Vec<String>> {
     let Some((conf, name)) = all.split_once("/all/") else { return Ok(Vec::new()) };
     let listed = fs::read_dir(Path::new("/proc/sys").join(conf)).map_err(cannot!("list /proc/sys/{conf}"))?;
@@ -271,7 +272,8 @@ fn each_device(all: &str) -> Result<Vec<String>> {
     Ok(["default".into()].into_iter().chain(devices).map(|d: String| format!("{conf}/{d}/{name}")).collect())
 }
 
-/// Sets wanted values that vanish with their device, so that there is nothing to restore; returns a description of each change.
+/// Sets sysctls that are removed with their interface and therefore need no restoring. Returns a description of each
+/// change.
 pub fn apply_unremembered(settings: &[Sysctl]) -> Result<Vec<String>> {
     let mut changed = Vec::new();
     for setting in settings {
@@ -283,12 +285,12 @@ pub fn apply_unremembered(settings: &[Sysctl]) -> Result<Vec<String>> {
     Ok(changed)
 }
 
-/// Describes the former value of a setting.
+/// Describes the previous value of a sysctl.
 fn was(setting: &Sysctl, own: u32) -> String {
     format!("{} was {own}", setting.path.replace('/', "."))
 }
 
-/// Returns the present value if the kernel does not act as wanted.
+/// Returns the current value if the desired setting is not in effect.
 fn unmet(setting: &Sysctl) -> Result<Option<u32>> {
     if setting.optional && !Path::new("/proc/sys").join(&setting.path).exists() {
         tracing::debug!("{} does not exist; skipping it", setting.path);
@@ -316,15 +318,15 @@ fn write_checked(setting: &Sysctl) -> Result<()> {
     ))
 }
 
-/// Reads the present value of a setting.
+/// Reads the current value of a sysctl.
 pub fn read(path: &str) -> Result<u32> {
     let full = Path::new("/proc/sys").join(path);
     fs::File::open(&full).and_then(|file| number(&file)).map_err(cannot!("read {}", full.display()))
 }
 
-/// Reads the present value of an open setting.
+/// Reads the current value from an open sysctl file.
 pub(super) fn number(file: &fs::File) -> io::Result<u32> {
-    // The kernel gives the whole number in one read, and no file size tells its length.
+    // The file size does not indicate the length, but the kernel returns the whole number in one read.
     let mut bytes = [0; 32];
     let length = file.read_at(&mut bytes, 0)?;
     let text = String::from_utf8_lossy(&bytes[..length]);

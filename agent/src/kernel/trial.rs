@@ -1,4 +1,4 @@
-//! Does this kernel do everything that an agent needs? Tried in a network namespace that exists only for this.
+//! Tests whether this kernel supports everything the agent needs, using a temporary network namespace.
 
 use std::net::IpAddr;
 use std::thread;
@@ -13,20 +13,20 @@ use super::{Kernel, sysctl};
 use crate::observe::warnings::Warnings;
 use crate::util::error::Failure;
 
-/// Result of a trial.
+/// Result of the kernel feature test.
 pub enum Trial {
-    /// Everything was created and removed again.
+    /// Everything was created and removed successfully.
     Passed,
-    /// The kernel refused something that an agent needs.
+    /// The kernel rejected something that the agent needs.
     Failed(Failure),
-    /// The trial could not run, for this reason.
+    /// The test could not run, for the given reason.
     NotTried(String),
 }
 
-/// Creates everything that `wanted` needs, as an agent does at its start, and removes it. This machine's own network stays
-/// untouched; the kernel may load modules that an agent would load.
+/// Creates everything that `wanted` requires, as the agent does at startup, and then removes it. The machine's own
+/// network is not affected, although the kernel may load the same modules as it would for an agent.
 pub fn run(wanted: Wanted, hosts: Vec<IpAddr>) -> Trial {
-    // The thread never leaves the new namespace, so it must be one of its own.
+    // Use a dedicated thread, because it never leaves the new namespace.
     let tried = thread::spawn(move || match unshare(CloneFlags::CLONE_NEWNET) {
         Ok(()) => within(wanted, &hosts),
         Err(Errno::EPERM) => Trial::NotTried("this needs root".into()),
@@ -66,7 +66,7 @@ fn within(wanted: Wanted, hosts: &[IpAddr]) -> Trial {
     tried
 }
 
-/// Creates a device like the service device, whose other end leads nowhere.
+/// Creates an unconnected veth pair that stands in for the service interface.
 async fn make_device(name: &str, far: &str) -> std::result::Result<(), String> {
     let handle = super::rtnl::connect().map_err(|e| e.to_string())?;
     let made = handle.link().add(LinkVeth::new(name, far).build()).execute().await;

@@ -1,8 +1,9 @@
-//! Routes and addresses by which this host answers clients. When the service device is taken down and up again, the kernel
-//! forgets its default route and its IPv6 addresses: requests arrive, but answers cannot leave.
+//! Monitors the return path, meaning the routes and addresses that this host needs to reply to clients. When the
+//! service interface goes down and comes back up, the kernel drops its default route and IPv6 addresses, so requests
+//! arrive but replies cannot be sent.
 //!
-//! The agent reports only the loss of what existed at its start: a cluster may have no router, and a VPN may bring a default
-//! route for an hour.
+//! The agent only reports the loss of something that existed at startup, because a cluster may have no router, and a
+//! VPN may add a default route temporarily.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,19 +14,19 @@ use parking_lot::Mutex;
 
 use crate::observe::warnings::Warnings;
 
-/// Routes and addresses for answers to clients of one IP version.
+/// The routes and addresses available for replying to clients of one IP version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ways {
-    /// Whether there is a default route, on any device.
+    /// Whether there is a default route on any interface.
     pub default_route: bool,
-    /// Whether the service device has a network of its own.
+    /// Whether the service interface has a directly connected subnet.
     pub network: bool,
-    /// Whether there is an address from which the kernel asks for the MAC addresses of routers and clients. For IPv6 that is the
-    /// device's link-local address: the shared address, from which the answers come, belongs to another device.
+    /// Whether the kernel has a source address for resolving the MAC addresses of routers and clients. For IPv6 this is
+    /// the interface's link-local address, because the VIP that replies are sent from belongs to a different interface.
     pub asks: bool,
 }
 
-/// Combines the ways that existed at two times.
+/// Returns the union of two snapshots.
 pub(super) fn either(one: PerVersion<Ways>, other: PerVersion<Ways>) -> PerVersion<Ways> {
     let both = |a: Ways, b: Ways| Ways {
         default_route: a.default_route || b.default_route,
@@ -35,18 +36,19 @@ pub(super) fn either(one: PerVersion<Ways>, other: PerVersion<Ways>) -> PerVersi
     PerVersion { v4: both(one.v4, other.v4), v6: both(one.v6, other.v6) }
 }
 
-/// Lost ways and next hops. Clones share the state.
+/// Tracks the next hops and whether the return path is broken. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct WayBack {
-    /// Whether IPv4 and IPv6 have lost a way.
+    /// Whether a required route or address has been lost, for IPv4 and IPv6.
     lost: Arc<[AtomicBool; 2]>,
     next_hops: Arc<Mutex<Vec<IpAddr>>>,
-    /// Whether no router of IPv4, and of IPv6, answers this host, though they answer another one.
+    /// Whether the routers respond to another host but not to this one, for IPv4 and IPv6.
     cut_off: Arc<[AtomicBool; 2]>,
 }
 
 impl WayBack {
-    /// Compares present and former ways for the IP versions of the shared addresses, and warns of a loss.
+    /// Compares the current routes and addresses with the baseline for each IP version that has a VIP, and warns if any
+    /// were lost.
     pub(super) fn judge(
         &self,
         (had, now): (PerVersion<Ways>, PerVersion<Ways>),
@@ -78,7 +80,7 @@ impl WayBack {
         }
     }
 
-    /// Replaces the next hops of this host's routes by the service device.
+    /// Sets the next hops of this host's routes through the service interface.
     pub(super) fn lead_by(&self, next_hops: Vec<IpAddr>) {
         *self.next_hops.lock() = next_hops;
     }
@@ -88,12 +90,12 @@ impl WayBack {
         self.cut_off[place(version)].store(is_cut_off, Ordering::Relaxed);
     }
 
-    /// Returns the routers on the service wire to which this host sends answers.
+    /// Returns the routers on the service network through which this host sends replies.
     pub fn next_hops(&self) -> Vec<IpAddr> {
         self.next_hops.lock().clone()
     }
 
-    /// Whether clients of that IP version get no answer from this host.
+    /// Returns whether this host is unable to reply to clients of the given IP version.
     pub fn is_lost(&self, version: IpVersion) -> bool {
         [&self.lost, &self.cut_off].iter().any(|fails| fails[place(version)].load(Ordering::Relaxed))
     }
@@ -108,10 +110,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_there_and_is_gone_is_lost_until_it_returns() {
+    fn reports_lost_route_until_it_is_restored() {
         let (way_back, warnings) = (WayBack::default(), Warnings::default());
         let shared = ["192.0.2.53".parse().unwrap()];
-        // No shared address is of IPv6.
+        // There is no IPv6 VIP in this test.
         let ways = |(default_route, network)| {
             let v6 = Ways { default_route, network: true, asks: false };
             PerVersion { v4: Ways { default_route, network, asks: true }, v6 }
@@ -132,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_link_local_address_nobody_is_answered_by_ipv6() {
+    fn ipv6_return_path_requires_link_local_address() {
         let (way_back, warnings) = (WayBack::default(), Warnings::default());
         let shared = ["2001:db8::53".parse().unwrap()];
         for asks in [true, false, true] {

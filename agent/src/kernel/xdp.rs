@@ -1,8 +1,9 @@
-//! The XDP program in front of the rules: whether there is one, and on which device.
+//! Loads and attaches the optional XDP program that runs ahead of the nftables rules.
 //!
-//! It only saves work: it drops what the rules would drop. So a failure costs speed and a warning, never a packet: a program that
-//! is not renewed passes everything. It stays on its device when the agent ends, since removing it resets some cards; the next
-//! agent replaces it, and `onemac clean` removes it.
+//! The program is only an optimisation, since it drops packets that the rules would drop anyway. It passes everything
+//! if it is not renewed, so a failure costs performance and raises a warning but never loses a packet. It stays
+//! attached when the agent exits, because detaching it resets some NICs. The next agent replaces it, and `onemac clean`
+//! removes it.
 
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -17,36 +18,38 @@ use parking_lot::Mutex;
 use super::link::{Device, Links};
 use crate::observe::warnings::Warnings;
 
-/// Key of the warnings about the program.
+/// Key of the warnings about XDP.
 const XDP: &str = "xdp";
 const OFF: &str = "off";
 
-/// `XDP_FLAGS_SKB_MODE` and `XDP_FLAGS_DRV_MODE` of linux/if_link.h.
+/// `XDP_FLAGS_SKB_MODE` and `XDP_FLAGS_DRV_MODE` from linux/if_link.h.
 const GENERIC: u32 = 1 << 1;
 const NATIVE: u32 = 1 << 2;
 
-/// The program, its mode, and its state on the service device.
+/// The XDP program, its configured mode and its state on the service interface.
 pub struct Front {
     mode: Mode,
     program: Option<Program>,
-    /// Mode in which the service device has the program, as `onemac status` shows it.
+    /// The mode in which the program is currently attached, as shown by `onemac status`.
     standing: Mutex<&'static str>,
-    /// Index of the device that refused the program; it is not tried again, since some drivers reset their card.
+    /// Index of the interface that rejected the program. Attaching is not retried, because some drivers reset the NIC
+    /// on each attempt.
     refused_by: AtomicU32,
     warnings: Warnings,
 }
 
-/// Facts about the program for `onemac status`.
+/// XDP state shown by `onemac status`.
 #[derive(Clone, Copy, Debug)]
 pub struct Told {
-    /// Mode of the program: `off`, `native` or `generic`.
+    /// Attach mode, which is `off`, `native` or `generic`.
     pub mode: &'static str,
-    /// Packets dropped by the program; none without one.
+    /// Number of packets dropped by the program, or `None` if there is no program.
     pub dropped: Option<u64>,
 }
 
 impl Front {
-    /// Loads the program, if the definition asks for one. The second part belongs to the thread that changes the rules.
+    /// Loads the program if the configuration enables it. The second return value is for the thread that updates the
+    /// rules.
     pub fn load(mode: Mode, warnings: Warnings) -> (Self, Sieve) {
         let advice = "nftables drops the other hosts' packets instead, which uses more CPU";
         let load = || Reject::load().map_err(|error| warnings.raise(XDP, error.to_string(), advice)).ok();
@@ -59,13 +62,13 @@ impl Front {
         self.program.is_some()
     }
 
-    /// Returns the facts for `onemac status`.
+    /// Returns the XDP state for `onemac status`.
     pub fn tell(&self) -> Told {
         let dropped = self.program.as_ref().and_then(|program| program.dropped().ok());
         Told { mode: *self.standing.lock(), dropped }
     }
 
-    /// Attaches the program to the service device, or detaches that of an earlier agent.
+    /// Attaches the program to the service interface, or detaches one left by a previous agent.
     pub async fn ensure(&self, links: &Links, device: &Device) {
         let stands = self.stand_on(links, device).await;
         *self.standing.lock() = stands;
@@ -96,7 +99,7 @@ impl Front {
             return OFF;
         };
         let mode = if self.mode == Mode::Generic { GENERIC } else { NATIVE };
-        // A program in the other mode prevents this one.
+        // A program attached in the other mode must be detached first.
         if device.xdp.is_some_and(|there| there.native != (mode == NATIVE)) {
             detach(links, device).await;
         }
@@ -124,7 +127,7 @@ impl Front {
     }
 }
 
-/// Detaches our program from a device; that of another owner stays.
+/// Detaches our program from an interface. Programs attached by other software are left alone.
 pub async fn detach(links: &Links, device: &Device) {
     let Some(there) = device.xdp.filter(|there| is_ours(there.program)) else { return };
     let mode = if there.native { NATIVE } else { GENERIC };
@@ -133,37 +136,38 @@ pub async fn detach(links: &Links, device: &Device) {
     }
 }
 
-/// The part of the program that follows the rules.
+/// Keeps the XDP program in sync with the nftables rules.
 #[derive(Default)]
 pub struct Sieve(Option<Reject>);
 
 impl Sieve {
-    /// Whether there is a program.
+    /// Returns whether a program is loaded.
     pub fn is_there(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Prepares the program for a change of the rules to `wanted`.
+    /// Prepares the program before the rules are changed to `wanted`.
     pub fn prepare(&mut self, wanted: &Wanted) {
         self.attempt(|reject| reject.prepare(wanted));
     }
 
-    /// Notes that the rules for `wanted` stand.
+    /// Updates the program after the rules for `wanted` have been installed.
     pub fn follow(&mut self, wanted: &Wanted) {
         self.attempt(|reject| reject.follow(wanted));
     }
 
-    /// Lets the program work for another two leases, so that it does not pause between two renewals.
+    /// Keeps the program active for two more lease periods, so that it does not expire between renewals.
     pub fn renew(&mut self, lease: Duration) {
         self.attempt(|reject| reject.renew(lease * 2));
     }
 
-    /// Stops the program, because the rules do not stand or are about to go.
+    /// Disables the program because the rules are missing or about to be removed.
     pub fn stop(&mut self) {
         self.attempt(|reject| reject.renew(Duration::ZERO));
     }
 
-    /// After a failure the program gets no more updates, and so passes everything two leases later.
+    /// Runs an update. After a failure the program receives no more updates, so it starts passing everything two lease
+    /// periods later.
     fn attempt(&mut self, act: impl FnOnce(&mut Reject) -> Result<(), onemac_xdp::Error>) {
         if let Some(reject) = &mut self.0
             && let Err(error) = act(reject)

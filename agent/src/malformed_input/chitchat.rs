@@ -1,4 +1,4 @@
-//! chitchat, which reads bodies in its own encoding: its messages, damaged.
+//! Feeds corrupted messages to chitchat, which decodes report bodies in its own format.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex as Shared};
@@ -17,7 +17,7 @@ use super::address;
 
 type Said = Arc<Shared<Vec<Vec<u8>>>>;
 
-/// Network that records all messages.
+/// A transport that records all sent messages.
 struct Recorded {
     network: ChannelTransport,
     said: Said,
@@ -47,7 +47,7 @@ impl Socket for RecordedSocket {
     }
 }
 
-/// Network that delivers the given messages and loses all answers.
+/// A transport that delivers the given messages and discards all replies.
 struct Fed(Mutex<Option<mpsc::Receiver<ChitchatMessage>>>);
 
 #[async_trait]
@@ -70,7 +70,7 @@ impl Socket for FedSocket {
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         match self.0.recv().await {
             Some(message) => Ok((address(1), message)),
-            // No further message comes.
+            // There are no more messages.
             None => std::future::pending().await,
         }
     }
@@ -91,7 +91,7 @@ async fn start(number: u8, seeds: Vec<String>, interval: Duration, by: &dyn Tran
     spawn_chitchat(config, vec![("body".into(), "x".repeat(300))], by).await.unwrap()
 }
 
-/// Returns the messages of three agents until each knows all bodies.
+/// Runs three nodes until each has all report bodies, and returns the messages they exchanged.
 async fn conversation() -> Vec<Vec<u8>> {
     let recorded = Recorded { network: ChannelTransport::default(), said: Said::default() };
     let mut all = Vec::new();
@@ -115,8 +115,8 @@ async fn conversation() -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn damaged_anti_entropy() {
-    /// Number of messages for one agent, before the next one takes its place: it remembers each host that it hears of.
+fn corrupt_chitchat_messages_do_not_panic() {
+    /// Number of messages to feed to one node before replacing it, since it remembers every host it hears about.
     const MESSAGES: u64 = 500;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let samples = Samples::of(runtime.block_on(conversation()));
@@ -130,7 +130,7 @@ fn damaged_anti_entropy() {
                     assert!(feed.send(message).await.is_ok(), "chitchat has ended");
                 }
             }
-            // Waits until the last messages were read, which fails if chitchat has ended.
+            // Wait until the last messages have been read. This fails if the chitchat task has exited.
             while feed.capacity() < feed.max_capacity() {
                 assert!(!feed.is_closed(), "chitchat has ended");
                 tokio::task::yield_now().await;

@@ -1,4 +1,4 @@
-//! Agents without a network, and their messages to each other.
+//! Runs agents without a network and records the messages they exchange.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -27,7 +27,7 @@ services:
   - { name: web, ports: [80], mode: single, hosts: [b, a] }
 ";
 
-/// Returns the definition, parsed.
+/// Returns the parsed configuration.
 pub fn definition() -> &'static Definition {
     static READ: OnceLock<Definition> = OnceLock::new();
     READ.get_or_init(|| onemac_config::parse("", DEFINITION).unwrap())
@@ -42,7 +42,7 @@ pub fn definitions(host: &str) -> Definitions {
     Definitions::new(Named::new(definition().clone(), &key), key, me, String::new(), Kept::default())
 }
 
-/// An agent with a kernel that carries out every change.
+/// An agent with a fake kernel that accepts every change.
 pub struct Host {
     pub agent: Agent,
     pub now: Time,
@@ -61,7 +61,7 @@ impl Host {
         Host { agent, now }
     }
 
-    /// Gives the core an input; returns the messages that the agent sends to all.
+    /// Passes an input to the core and returns the messages that the agent broadcasts.
     fn tell(&mut self, input: Input) -> Vec<Vec<u8>> {
         self.agent.handle(self.now, input);
         self.messages()
@@ -97,7 +97,7 @@ impl Host {
     }
 }
 
-/// Returns the messages of two hosts until both serve, and of a drain after that.
+/// Returns the messages that two hosts exchange until both are serving, and during a subsequent drain.
 pub fn conversation() -> Vec<Vec<u8>> {
     let (mut a, mut b) = (Host::new("a", 1), Host::new("b", 2));
     let mut all = Vec::new();

@@ -1,7 +1,7 @@
-//! Damages samples of everything that the agent reads from outside, at random: no reader may panic.
+//! Fuzz tests that randomly corrupt samples of every external input and check that no parser panics.
 //!
-//! Readers that only their own module can call are tested there, by tests of the same name. docs/testing.md says how to try ten
-//! million of each.
+//! Private parsers have similarly named tests in their own modules. docs/testing.md explains how to run ten million
+//! iterations of each.
 
 mod chitchat;
 mod conversation;
@@ -25,10 +25,10 @@ fn address(n: u8) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, n], 7946))
 }
 
-/// Messages with the right secret and senseless content, as an agent with damaged memory would send them.
+/// Feeds in correctly authenticated messages with garbage content, as an agent with corrupted memory might send.
 #[test]
-fn damaged_messages_of_other_hosts() {
-    /// Number of messages for one agent, before the next one takes its place.
+fn corrupt_reports_do_not_panic() {
+    /// Number of messages to feed to one agent before replacing it.
     const MESSAGES: u64 = 200;
     let samples = Samples::of(conversation());
     damage::rounds("messages of other hosts", |dice| {
@@ -46,8 +46,8 @@ fn damaged_messages_of_other_hosts() {
 }
 
 #[test]
-fn damaged_datagrams() {
-    // The first datagrams between two agents.
+fn corrupt_datagrams_do_not_panic() {
+    // Use the first datagrams between two agents as samples.
     let [mut a, mut b] = [1, 2].map(|n| Authenticator::new(secrets().keys(), address(n), u64::from(n)));
     let hello = a.sign(address(2), Kind::Hello, b"");
     let answer = b.sign_greeting(address(1), &hello);
@@ -60,7 +60,7 @@ fn damaged_datagrams() {
 }
 
 #[test]
-fn damaged_messages_between_agents() {
+fn corrupt_peer_messages_do_not_panic() {
     let command = AdminCommand::Drain { service: Some("dns".into()) };
     let reply = PeerMessage::Reply { id: 7, result: Err("no".into()) };
     let connections = PeerMessage::Connections(Default::default());
@@ -72,7 +72,7 @@ fn damaged_messages_between_agents() {
 }
 
 #[test]
-fn damaged_probes() {
+fn corrupt_probes_do_not_panic() {
     let keys = secrets().keys();
     let probe =
         Probe { host: "a".into(), incarnation: 7, sent_ms: 1 << 40, v6: true, number: Some(9) }.sign(&keys);
@@ -82,7 +82,7 @@ fn damaged_probes() {
 }
 
 #[test]
-fn damaged_requests_by_the_control_socket() {
+fn corrupt_control_requests_do_not_panic() {
     let samples = Samples::of([
         r#"{"host":"a","order":{"Drain":{"service":"dns"}}}"#,
         r#"{"service":null,"server":"10.0.0.1:80","command":{"Weight":7}}"#,
@@ -94,7 +94,7 @@ fn damaged_requests_by_the_control_socket() {
 }
 
 #[test]
-fn damaged_definitions() {
+fn corrupt_configs_do_not_panic() {
     let samples = Samples::of([
         conversation::DEFINITION,
         include_str!("../../../examples/services.yaml"),
@@ -108,7 +108,7 @@ fn damaged_definitions() {
 }
 
 #[test]
-fn damaged_files_of_other_load_balancers() {
+fn corrupt_import_files_do_not_panic() {
     let ipvsadm = Samples::of([
         include_str!("../../import/tests/files/script.ipvsadm"),
         include_str!("../../import/tests/files/web.ipvsadm"),
@@ -122,9 +122,9 @@ fn damaged_files_of_other_load_balancers() {
     damage::hand_text("files of keepalived", &keepalived, |text| drop(onemac_import::keepalived(text)));
 }
 
-/// State that an agent leaves for the next one, which then runs for a while.
+/// Corrupts the state that an agent saves for its next run, then runs an agent from it for a while.
 #[test]
-fn damaged_checkpoints() {
+fn corrupt_checkpoints_do_not_panic() {
     let mut a = Host::new("a", 1);
     (0..60).for_each(|_| drop(a.wait(Duration::from_millis(50))));
     let kept = [a.agent.checkpoint(), a.agent.saved_checkpoint()];
@@ -144,7 +144,7 @@ fn damaged_checkpoints() {
 }
 
 #[test]
-fn damaged_secret_files() {
+fn corrupt_secret_files_do_not_panic() {
     let [first, second, seed] = ["07", "08", "09"].map(|byte| byte.repeat(32));
     let samples = Samples::of([format!("# two\n{first}\n{second}\nseed {seed}\n")]);
     damage::hand_text("secret files", &samples, |text| drop(Secrets::parse(text)));
