@@ -1,6 +1,7 @@
-//! Dropped packets: every counter of a lab that counts some, before and after.
+//! Takes snapshots of all packet drop counters in a lab, so that they can be compared before and after a test.
 //!
-//! A missing answer does not show its reason. The kernel's counters do, in a dozen files of each namespace.
+//! A missing reply does not reveal where the packet was lost. The kernel's counters do, but they are spread over a
+//! dozen files in each namespace.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -13,20 +14,20 @@ use crate::janitor;
 use crate::machine::backlog_drops;
 use crate::netns::Netns;
 
-/// Counters of a lab at one moment, and the lengths of the agents' logs.
+/// A snapshot of a lab's drop counters and of the lengths of the agents' logs.
 #[derive(Clone, Debug)]
 pub(crate) struct Drops {
     prefix: String,
-    /// Counters by machine and name.
+    /// Counter values, keyed by machine and counter name.
     counters: BTreeMap<(String, String), u64>,
     logs: BTreeMap<String, usize>,
 }
 
-/// Words in the names of the kernel's counters of lost packets.
+/// Substrings that identify the kernel's packet loss counters by name.
 const LOST: &[&str] = &["Errors", "Discards", "NoRoutes", "NoPorts", "Fails", "UnknownProtos"];
 
 impl Drops {
-    /// Reads the counters of all machines in the lab of this one.
+    /// Reads the counters of all machines in the lab that `machine` belongs to.
     pub fn count(machine: &Netns) -> Result<Self> {
         let prefix = machine.name().rsplit_once('-').map_or("", |(lab, _)| lab).to_owned() + "-";
         let mut counters = BTreeMap::new();
@@ -44,7 +45,7 @@ impl Drops {
         for entry in fs::read_dir("/run/netns")?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let Some(role) = name.strip_prefix(&prefix) else { continue };
-            // A host may be losing its power at this moment.
+            // The host may be powering off right now.
             let Ok(found) = onemac_testkit::Netns::named(&name).within(|| Ok(of_this_namespace())) else {
                 continue;
             };
@@ -54,7 +55,8 @@ impl Drops {
         Ok(Self { prefix, counters, logs })
     }
 
-    /// Counters that have grown since an earlier count, and the agents' log lines since then.
+    /// Describes the counters that have increased since an earlier snapshot, and the lines that the agents have logged
+    /// since then.
     pub fn since(&self, earlier: &Self) -> String {
         let mut text = String::new();
         for ((machine, name), count) in &self.counters {
@@ -82,13 +84,14 @@ fn log(dir: &Path, role: &str) -> String {
         .map_or_else(|_| String::new(), |b| String::from_utf8_lossy(&b).into_owned())
 }
 
-/// Counters of the calling thread's namespace. `/proc/net` would be that of the process's first thread.
+/// Reads the counters of the calling thread's namespace. `/proc/net` would show the namespace of the main thread
+/// instead.
 fn of_this_namespace() -> BTreeMap<String, u64> {
     let read = |name: &str| fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default();
     let mut counters = BTreeMap::new();
     let mut add = |name: String, count: u64| *counters.entry(name).or_default() += count;
     let is_loss = |name: &str| LOST.iter().any(|word| name.contains(word));
-    // Names and numbers in pairs of lines.
+    // The file consists of pairs of lines: one with names, followed by one with values.
     let text = read("snmp");
     let lines: Vec<&str> = text.lines().collect();
     for pair in lines.chunks_exact(2) {
@@ -106,7 +109,8 @@ fn of_this_namespace() -> BTreeMap<String, u64> {
             add(name.into(), count.trim().parse().unwrap_or(0));
         }
     }
-    // Received: bytes, packets, errors, dropped, … (8 in all); then the same columns for sent packets.
+    // There are 8 receive columns (bytes, packets, errors, dropped and so on), followed by the corresponding transmit
+    // columns.
     for line in read("dev").lines() {
         let Some((device, numbers)) = line.split_once(':') else { continue };
         let numbers: Vec<u64> = numbers.split_whitespace().filter_map(|n| n.parse().ok()).collect();
@@ -114,7 +118,7 @@ fn of_this_namespace() -> BTreeMap<String, u64> {
             add(format!("{} {what}", device.trim()), numbers.get(column).copied().unwrap_or(0));
         }
     }
-    // The last column of each socket: packets that found its queue full.
+    // The last column counts the packets dropped because the socket's queue was full.
     for family in ["udp", "udp6"] {
         for line in read(family).lines().skip(1) {
             let fields: Vec<&str> = line.split_whitespace().collect();
@@ -135,7 +139,8 @@ fn of_this_namespace() -> BTreeMap<String, u64> {
     counters
 }
 
-/// Reads a table of `/proc/net/stat`: a line of names, then one of hexadecimal numbers for each processor.
+/// Parses a table in `/proc/net/stat`, which has a header line of names followed by one line of hexadecimal values per
+/// CPU.
 fn columns(text: &str) -> impl Iterator<Item = (&str, u64)> {
     let names = text.lines().next().unwrap_or_default();
     text.lines().skip(1).flat_map(move |line| {
@@ -151,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tells_what_has_grown_and_where() {
+    fn reports_increased_counters_by_machine() {
         let drops = |count| Drops {
             prefix: "om0-0-".into(),
             counters: BTreeMap::from([(("h1".into(), "Udp RcvbufErrors".into()), count)]),
@@ -162,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_names_above_hexadecimal_numbers() {
+    fn parses_hexadecimal_columns() {
         let text = "entries  drop\n00000010 0000000a\n00000000 00000001\n";
         let drops: Vec<u64> = columns(text).filter(|(name, _)| *name == "drop").map(|(_, n)| n).collect();
         assert_eq!(drops, [10, 1]);

@@ -19,7 +19,8 @@ macro_rules! ensure_on_time {
     };
 }
 
-/// A duplicate reply or a broken connection. No stall excuses it, so it also ends [`poll_until`](crate::poll_until) at once.
+/// A duplicate reply or a broken connection. A stall can never explain this, so it also aborts
+/// [`poll_until`](crate::poll_until) immediately.
 #[derive(Clone, Debug)]
 pub struct SafetyViolation(String);
 

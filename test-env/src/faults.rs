@@ -1,7 +1,7 @@
-//! Faults, each caused in a real cluster under steady numbered queries.
+//! Injects faults into a real cluster under a steady load of numbered queries.
 //!
-//! The promise is the same for all: no number is ever answered twice, and in the end every client is served. The longest time
-//! without an answer is reported, not judged.
+//! Every fault is checked against the same invariants: no query is ever answered twice, and every client is eventually
+//! served. The longest outage is reported, but it cannot fail the test.
 
 use std::fmt;
 use std::thread::sleep;
@@ -14,38 +14,38 @@ use crate::loss::{Way, What};
 use crate::numbered::{Clients, Load, Silence};
 use crate::{Lab, Plan, Process, owned_slices};
 
-/// 500 addresses, a number every 20 ms each: 25,000 a second.
+/// 500 addresses that each send a query every 20 ms, for a total of 25,000 queries per second.
 const LOAD: Load = Load { v4: 250, v6: 250, every: Duration::from_millis(20) };
-/// Time limit until every client is served again; after it the cluster counts as not healed.
+/// Timeout for every client to be served again. After this, the cluster is considered not to have recovered.
 const HEALED: Duration = Duration::from_secs(60);
-/// Undisturbed time before and after.
+/// Quiet period before and after the fault.
 const CALM: Duration = Duration::from_millis(300);
-/// A time longer than the expiry of the default timing.
+/// A duration longer than the expiry time of the default timing.
 const EXPIRY: Duration = Duration::from_millis(1200);
 
-/// A fault, and the cluster in which it is caused.
+/// A fault and the cluster to inject it into.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
     /// Name of the fault.
     pub name: &'static str,
     hosts: u8,
     gossip_apart: bool,
-    /// Causes the fault, and undoes it if it does not end by itself.
+    /// Injects the fault, and reverts it unless it clears by itself.
     strike: fn(&Lab) -> Result<()>,
 }
 
-/// Result of a fault.
+/// Measurements from injecting a fault.
 #[derive(Clone, Copy, Debug)]
 pub struct Outcome {
-    /// Numbers sent.
+    /// Number of queries sent.
     pub sent: usize,
-    /// Numbers without an answer.
+    /// Number of queries that got no reply.
     pub lost: usize,
-    /// Numbers with more than one answer.
+    /// Number of queries that got more than one reply.
     pub twice: usize,
-    /// The longest time that any client was without an answer, from the fault on.
+    /// The longest outage of any client since the fault was injected.
     pub silence: Silence,
-    /// Beginning of that silence since 1970, to find it in a log.
+    /// Start of that outage as Unix time, for finding it in a log.
     pub silent_from_unix: Duration,
 }
 
@@ -95,7 +95,7 @@ pub const FAULTS: &[Fault] = &[
         for way in [Way::From, Way::To] {
             lab.switch().lose(&lab.host(2).port(), way, What::Frames, 100)?;
         }
-        // The host sees a carrier, but receives nothing: it is deaf, and reports that.
+        // The host has a carrier but receives nothing, so it reports itself as isolated.
         wait_all_owned_by(lab, &[1, 3, 4])?;
         lab.switch().lose_nothing()
     }),
@@ -123,7 +123,7 @@ pub const FAULTS: &[Fault] = &[
     lan("a host joins during a failover", 4, |lab| {
         away(lab, &[4])?;
         lab.host(2).power_off()?;
-        // The other hosts have not noticed the death yet.
+        // The other hosts have not detected the failure yet.
         sleep(Duration::from_millis(400));
         lab.host(4).start_agent()?;
         lab.wait_settled()?;
@@ -149,18 +149,19 @@ const fn apart(name: &'static str, hosts: u8, strike: fn(&Lab) -> Result<()>) ->
 }
 
 impl Fault {
-    /// Causes the fault in a new cluster, waits until it has healed, and fails if a number was answered twice.
+    /// Injects the fault into a new cluster, waits for the cluster to recover, and checks that no query was answered
+    /// twice.
     ///
     /// # Errors
-    /// When the promise was broken, or the cluster did not heal.
+    /// Returns an error if an invariant was violated or the cluster did not recover.
     pub fn run(&self) -> Result<Outcome> {
         self.run_and(|_| ())
     }
 
-    /// As [`Self::run`], and calls `look` with the lab in the end.
+    /// Like [`Self::run`], but also calls `look` with the lab at the end.
     ///
     /// # Errors
-    /// As [`Self::run`].
+    /// See [`Self::run`].
     pub fn run_and(&self, look: impl FnOnce(&Lab)) -> Result<Outcome> {
         let plan = Plan::hosts(self.hosts);
         let lab = Lab::build(&if self.gossip_apart { plan.gossip_apart() } else { plan })?;
@@ -210,7 +211,7 @@ fn lose(lab: &Lab, way: Way, what: What, percent: u8) -> Result<()> {
     lab.switch().lose_nothing()
 }
 
-/// Lets hosts leave in order, before the measurement.
+/// Makes the given hosts leave gracefully before the measurement.
 fn away(lab: &Lab, hosts: &[usize]) -> Result<()> {
     for host in hosts {
         let status = lab.host(*host).stop_agent()?;
@@ -229,17 +230,17 @@ fn wait_all_owned_by(lab: &Lab, hosts: &[usize]) -> Result<()> {
     .map(drop)
 }
 
-/// Programs that only burn processor time. Dropping it ends them.
+/// Busy-loop processes that consume CPU time. They are terminated on drop.
 #[derive(Debug)]
 pub struct Busy {
     _loops: Vec<Process>,
 }
 
 impl Busy {
-    /// Starts `count` programs.
+    /// Starts `count` busy loops.
     ///
     /// # Errors
-    /// When a program cannot be started.
+    /// Returns an error if a process cannot be started.
     pub fn start(lab: &Lab, count: usize) -> Result<Self> {
         let start = || {
             let mut command = std::process::Command::new("sh");

@@ -1,4 +1,5 @@
-//! Datagrams from strangers to an agent's gossip port, and frames like those on the service wire: junk, forged, recorded.
+//! Floods an agent with junk, forged and replayed traffic from foreign hosts, both as datagrams to its gossip port and
+//! as frames on the service network.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -15,30 +16,32 @@ use crate::frames::{addresses, mac, udp_datagram};
 use crate::numbered::{AS_AGENTS, be_urgent};
 use crate::{Host, Lab, Netns, Surroundings, addr};
 
-/// Gossip port of every agent of a lab.
+/// The gossip port that all agents in a lab use.
 const PORT: u16 = 7946;
-/// Time between two batches of frames.
+/// Interval between two batches of frames.
 const STEP: Duration = Duration::from_millis(1);
-/// Shortest time for recording the hosts' datagrams, which are sent again later. Long enough for some datagrams from each host to
-/// each: heartbeats are frames.
+/// Minimum time for recording the hosts' datagrams for later replay. Heartbeats are sent as frames, so it takes this
+/// long to capture a few datagrams between every pair of hosts.
 const RECORD: Duration = Duration::from_secs(8);
-/// Length of the Ethernet, IPv4 and UDP headers.
+/// Combined length of the Ethernet, IPv4 and UDP headers.
 const HEADERS: usize = 14 + 20 + 8;
 
-/// Frames of one kind, to be sent over and over again.
+/// A named set of frames to send repeatedly.
 #[derive(Debug)]
 pub struct Kind {
-    /// Name of the kind.
+    /// Name of this kind of traffic.
     pub name: &'static str,
-    /// The frames.
+    /// The frames to send.
     pub frames: Vec<Vec<u8>>,
 }
 
-/// Makes all kinds of frames that can be sent to `victim` without knowing the secret, as if from `peer`. The agent of `victim` is
-/// started anew twice meanwhile, the second time in these surroundings: heartbeats are frames, and a start brings datagrams.
+/// Builds every kind of frame that can be sent to `victim` without knowing the secret, spoofed to come from `peer`.
+///
+/// Heartbeats are sent as frames, but startup produces datagrams. To record some, this restarts the agent on `victim`
+/// twice, the second time with the given `surroundings`.
 ///
 /// # Errors
-/// When the cluster does not come to agree, or nothing could be recorded.
+/// Returns an error if the cluster does not converge or nothing was recorded.
 pub fn kinds(lab: &Lab, victim: &Host, surroundings: Surroundings, peer: &Host) -> Result<Vec<Kind>> {
     let started_anew = |surroundings| {
         victim.stop_agent()?;
@@ -51,10 +54,10 @@ pub fn kinds(lab: &Lab, victim: &Host, surroundings: Surroundings, peer: &Host) 
     kinds_of(victim, peer, &earlier, &started_anew(surroundings)?)
 }
 
-/// As [`kinds`], from recordings of `victim` in an earlier run and in the present one.
+/// Like [`kinds`], but uses existing recordings of `victim` from an earlier run and from the current run.
 ///
 /// # Errors
-/// When too little was recorded.
+/// Returns an error if too few frames were recorded.
 pub fn kinds_of(victim: &Host, peer: &Host, earlier: &Recording, present: &Recording) -> Result<Vec<Kind>> {
     let at_victim = |recording: &Recording| recording.get(&victim.name()).cloned().unwrap_or_default();
     let (earlier, present) = (at_victim(earlier), at_victim(present));
@@ -65,14 +68,14 @@ pub fn kinds_of(victim: &Host, peer: &Host, earlier: &Recording, present: &Recor
         let between = Some((peer.v4().into(), victim.v4().into()));
         let said = frames.iter().filter(|frame| addresses(&frame.data) == between);
         said.filter(|frame| frame.data.get(36..38) == Some(&PORT.to_be_bytes()))
-            // Rebuilt, since the checksum of a frame that has seen no real wire is unfinished.
+            // Rebuild the frame, because its checksum is incomplete if it never went through a physical NIC.
             .filter_map(|frame| Some(datagram(peer.v4(), frame.data.get(HEADERS..)?)))
             .collect()
     };
     let beacons: Vec<Vec<u8>> = present
         .iter()
         .filter(|frame| frame.data.get(12..14) == Some(&[0x88, 0xb5]))
-        // To the victim alone: a broadcast would make all hosts of a lab share the processors with it.
+        // Send only to the victim. A broadcast would make all hosts in the lab compete with it for CPU time.
         .map(|frame| [&them[..], &us, &frame.data[12..]].concat())
         .collect();
     let forged_beacons = beacons.iter().map(|frame| {
@@ -84,7 +87,7 @@ pub fn kinds_of(victim: &Host, peer: &Host, earlier: &Recording, present: &Recor
         (0..64u8).map(|i| datagram(from, &[&[i % 4][..], &[i.wrapping_mul(37); 150]].concat())).collect()
     };
     let mut dice = Dice::new(1);
-    // Up to the largest payload of a frame.
+    // The sizes range up to the maximum payload of a frame.
     let sizes = (1..=64).map(|i| {
         let payload: Vec<u8> = (0..i * 23).map(|_| dice.next_u64() as u8).collect();
         datagram(peer.v4(), &payload)
@@ -100,43 +103,45 @@ pub fn kinds_of(victim: &Host, peer: &Host, earlier: &Recording, present: &Recor
         Kind { name: "replayed frames on the service link", frames: beacons },
     ];
     for kind in &kinds {
-        // Two hosts that receive each other's frames from the start exchange few datagrams.
+        // Two hosts exchange only a few datagrams if they receive each other's frames from the start.
         ensure!(kind.frames.len() >= 2, "only {} frames: {}", kind.frames.len(), kind.name);
     }
     Ok(kinds)
 }
 
-/// Recorded frames by the name of the host at whose port they passed.
+/// Recorded frames, keyed by the name of the host on whose switch port they were captured.
 pub type Recording = BTreeMap<String, Vec<Frame>>;
 
-/// Taps at the ports of all hosts; set before agents start, they record the first messages.
+/// Packet captures on the switch ports of all hosts. If they are started before the agents, they record the initial
+/// messages.
 #[derive(Debug)]
 pub struct Taps(Vec<(String, Capture)>);
 
 impl Taps {
-    /// Begins to listen.
+    /// Starts capturing.
     ///
     /// # Errors
-    /// When a port cannot be tapped.
+    /// Returns an error if a capture cannot be started on one of the ports.
     pub fn set(lab: &Lab) -> Result<Self> {
         let tap = |host: &Host| Ok((host.name(), Capture::start(lab.switch().netns(), &host.port())?));
         Ok(Self(lab.hosts().iter().map(tap).collect::<Result<_>>()?))
     }
 
-    /// Records for some seconds longer, and ends.
+    /// Keeps recording for a few more seconds, then stops and returns the recording.
     ///
     /// # Errors
-    /// When a tap has lost frames.
+    /// Returns an error if a capture dropped frames.
     pub fn recorded(self) -> Result<Recording> {
         thread::sleep(RECORD);
         self.0.into_iter().map(|(name, tap)| Ok((name, tap.stop()?))).collect()
     }
 }
 
-/// All kinds of frames for all hosts in turn, each as if from the next host.
+/// Returns all kinds of frames for all hosts, interleaved. The frames for each host are spoofed to come from the next
+/// host.
 ///
 /// # Errors
-/// When too little was recorded.
+/// Returns an error if too few frames were recorded.
 pub fn junk(lab: &Lab, earlier: &Recording, present: &Recording) -> Result<Vec<Vec<u8>>> {
     let mut lists = Vec::new();
     for (victim, peer) in lab.hosts().iter().zip(lab.hosts().iter().cycle().skip(1)) {
@@ -145,7 +150,7 @@ pub fn junk(lab: &Lab, earlier: &Recording, present: &Recording) -> Result<Vec<V
     Ok(in_turn(&lists))
 }
 
-/// Takes a frame of each list in turn, until every one of the longest list is included.
+/// Interleaves the lists, repeating the shorter ones until every frame of the longest list is included.
 #[must_use]
 pub fn in_turn(lists: &[Vec<Vec<u8>>]) -> Vec<Vec<u8>> {
     let longest = lists.iter().map(Vec::len).max().unwrap_or_default();
@@ -153,7 +158,7 @@ pub fn in_turn(lists: &[Vec<Vec<u8>>]) -> Vec<Vec<u8>> {
     (0..longest).flat_map(of_each).collect()
 }
 
-/// A flood. Dropping it ends it.
+/// A running flood, which stops when this value is dropped.
 #[derive(Debug)]
 pub struct Flood {
     stop: Arc<AtomicBool>,
@@ -162,26 +167,27 @@ pub struct Flood {
 }
 
 impl Flood {
-    /// Sends the frames from a namespace's `eth0`, in turn, at this rate a second or the highest possible one.
+    /// Starts sending the frames in a loop from a namespace's `eth0`, at `each_second` frames per second or as fast as
+    /// possible if that rate cannot be reached.
     ///
     /// # Errors
-    /// When the device cannot be opened.
+    /// Returns an error if the interface cannot be opened.
     pub fn start(netns: &Netns, frames: Vec<Vec<u8>>, each_second: u32) -> Result<Self> {
         let wire = Injector::open(netns, "eth0")?;
         let stop = Arc::new(AtomicBool::new(false));
         let ended = Arc::clone(&stop);
         let thread = thread::spawn(move || {
-            // Without this, a busy machine would protect the agents from the flood.
+            // Without a raised priority, a busy machine would throttle the flood and so shield the agents from it.
             be_urgent(AS_AGENTS);
             let mut frames = frames.iter().cycle();
             let (mut last, mut sent) = (Instant::now(), 0);
             while !ended.load(Ordering::Relaxed) {
                 thread::sleep(STEP);
-                // A sender that was kept waiting makes up for this span at most.
+                // Limit how much a delayed sender tries to catch up.
                 let span = last.elapsed().min(STEP * 20);
                 last = Instant::now();
                 for _ in 0..(f64::from(each_second) * span.as_secs_f64()) as u64 {
-                    // A full queue on the way loses the frame, as it would any other.
+                    // If a queue on the path is full, the frame is dropped like any other.
                     if frames.next().is_some_and(|frame| wire.send(frame).is_ok()) {
                         sent += 1;
                     }
@@ -192,10 +198,10 @@ impl Flood {
         Ok(Self { stop, thread: Some(thread), started: Instant::now() })
     }
 
-    /// Ends the flood, and returns the number of frames that it sent in a second.
+    /// Stops the flood and returns its rate in frames per second.
     ///
     /// # Errors
-    /// When its thread has panicked.
+    /// Returns an error if the sender thread panicked.
     pub fn stop(mut self) -> Result<u64> {
         self.stop.store(true, Ordering::Relaxed);
         let span = self.started.elapsed();

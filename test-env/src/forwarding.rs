@@ -1,5 +1,6 @@
-//! Cost of forwarding a packet. A frame that is put on a host's cable is received, forwarded and dropped at a cable's end within
-//! the system call that sends it, so the figure is the processor time of the sending thread.
+//! Measures the cost of forwarding a packet. A frame injected into a host's link is received, forwarded and dropped at
+//! a sink, all within the system call that sends it. The cost can therefore be measured as the CPU time of the sending
+//! thread.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -17,53 +18,55 @@ use crate::wait::poll_until;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// End of the measured way for frames of one kind: they are counted and dropped on a port of the switch.
+/// A sink that counts and drops one kind of frame on a switch port, at the end of the measured path.
 #[derive(Clone, Debug)]
 pub struct End {
-    /// Name of the end, of letters and digits.
+    /// Name of the sink. It may contain only letters and digits.
     pub name: String,
-    /// Port of the switch.
+    /// The switch port to attach to.
     pub port: String,
-    /// Match for the frames, in nft's syntax.
+    /// nft expression that matches the frames.
     pub frames: String,
 }
 
-/// Frames of one kind.
+/// One kind of traffic to measure, with its results.
 #[derive(Debug)]
 pub struct Kind {
-    /// Name of the kind.
+    /// Name of this kind of traffic.
     pub name: String,
     wire: Injector,
     frames: Vec<Vec<u8>>,
     end: String,
-    /// Cost of a frame in each turn in nanoseconds, including its sending.
+    /// Cost per frame in each round, in nanoseconds, including the cost of sending it.
     pub ns: Vec<f64>,
 }
 
 impl Kind {
-    /// Frames that enter by this port of the switch and leave at the end of that name.
+    /// Creates traffic that is injected at the switch port `port` and arrives at the sink named `end`.
     ///
     /// # Errors
-    /// When there is no such port.
+    /// Returns an error if the port does not exist.
     pub fn new(switch: &Netns, name: &str, port: &str, end: &str, frames: Vec<Vec<u8>>) -> Result<Self> {
         let wire = Injector::open(switch, port)?;
         Ok(Self { name: name.into(), wire, frames, end: end.into(), ns: Vec::new() })
     }
 
-    /// Cost of forwarding alone in each turn; `bare` has frames that are only sent.
+    /// Returns the net forwarding cost in each round, by subtracting the baseline `bare`, whose frames are sent but not
+    /// forwarded.
     #[must_use]
     pub fn forwarding(&self, bare: &Kind) -> Vec<f64> {
         self.ns.iter().zip(&bare.ns).map(|(all, bare)| all - bare).collect()
     }
 
-    /// Cost of a frame in nanoseconds: the other end of the cable receives, forwards and drops it in the same system call.
+    /// Returns the cost per frame in nanoseconds. The other end of the link receives, forwards and drops each frame
+    /// within the same system call.
     fn time(&self, count: usize) -> Result<f64> {
         let mut frames = self.frames.iter().cycle();
         time_each(count, || self.wire.send(frames.next().context("no frames")?))
     }
 }
 
-/// Processor time of this thread for each of `count` steps, in nanoseconds.
+/// Runs `step` `count` times and returns this thread's mean CPU time per step, in nanoseconds.
 fn time_each(count: usize, mut step: impl FnMut() -> Result<()>) -> Result<f64> {
     let clock = || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from);
     let start = clock()?;
@@ -71,20 +74,21 @@ fn time_each(count: usize, mut step: impl FnMut() -> Result<()>) -> Result<f64> 
     Ok((clock()? - start).as_nanos() as f64 / count as f64)
 }
 
-/// Costs of TCP by one way to a server, in nanoseconds, for each turn. They include client, server, router and switch.
+/// Cost of TCP requests over one path to a server, in nanoseconds for each round. It includes the client, server,
+/// router and switch.
 #[derive(Clone, Debug, Default)]
 pub struct Requests {
-    /// A request on a connection that is open.
+    /// Cost of a request on an established connection.
     pub open: Vec<f64>,
-    /// A new connection with one request.
+    /// Cost of a new connection with one request.
     pub new: Vec<f64>,
 }
 
-/// Takes `rounds` turns of each way, an address and the listener to which it leads, with `count` connections in each turn. One
-/// thread is both the client and the server.
+/// Measures each path for `rounds` rounds of `count` connections. A path is an address together with the listener that
+/// it leads to. A single thread acts as both client and server.
 ///
 /// # Errors
-/// When a way does not lead to its listener.
+/// Returns an error if a path does not reach its listener.
 pub fn time_requests(
     clients: &Netns,
     ways: &[(SocketAddr, &TcpListener)],
@@ -108,7 +112,7 @@ pub fn time_requests(
         let mut all = vec![Requests::default(); ways.len()];
         for round in 0..rounds {
             progress::part("round", round + 1, rounds);
-            // Each round begins with another way.
+            // Start each round with a different path.
             for way in (0..ways.len()).map(|turn| (turn + round) % ways.len()) {
                 let mut open = connect(ways[way])?;
                 all[way].open.push(time_each(5 * count, || ask(&mut open))?);
@@ -119,10 +123,10 @@ pub fn time_requests(
     })
 }
 
-/// Makes the ends, and a cable that leads from port `bare0` to an end `bare`.
+/// Creates the sinks, and a veth pair that connects the port `bare0` to a sink named `bare`.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Returns an error if the kernel rejects the configuration.
 pub fn make_ends(switch: &Netns, ends: &[End]) -> Result<()> {
     switch.ip("link add bare0 type veth peer name bare1\nlink set bare0 up\nlink set bare1 up")?;
     let bare = End { name: "bare".into(), port: "bare1".into(), frames: "ether type ip".into() };
@@ -136,12 +140,12 @@ pub fn make_ends(switch: &Netns, ends: &[End]) -> Result<()> {
     switch.run("nft", &[&format!("table netdev bench {{\n{chains}}}")]).map(drop)
 }
 
-/// Takes `rounds` turns of each kind, and sends `frames` frames in each. All of them must arrive.
+/// Measures each kind of traffic for `rounds` rounds, sending `frames` frames per round.
 ///
 /// # Errors
-/// When some do not.
+/// Returns an error unless all frames arrive.
 pub fn take_turns(switch: &Netns, kinds: &mut [Kind], rounds: usize, frames: usize) -> Result<()> {
-    // Machines that have not met yet hold packets back, or lose them.
+    // Warm up first, because packets are queued or lost until neighbours are resolved.
     for kind in &*kinds {
         let arrived = poll_until(PATIENCE, || {
             let before = counted(switch, &kind.end)?;
@@ -155,13 +159,13 @@ pub fn take_turns(switch: &Netns, kinds: &mut [Kind], rounds: usize, frames: usi
     for round in 0..=rounds {
         progress::part("round", round + 1, rounds + 1);
         for turn in 0..count {
-            // Each round begins with another kind.
+            // Start each round with a different kind of traffic.
             let kind = &mut kinds[(turn + round) % count];
             let before = counted(switch, &kind.end)?;
             let ns = kind.time(frames)?;
             let arrived = counted(switch, &kind.end)? - before;
             ensure!(arrived == frames, "{}: {arrived} of {frames} frames arrived", kind.name);
-            // The first round warms up.
+            // The first round is a warm-up.
             if round > 0 {
                 kind.ns.push(ns);
             }

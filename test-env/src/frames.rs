@@ -1,4 +1,4 @@
-//! Frames that no socket would send, and readers for captured ones.
+//! Builds frames that an ordinary socket cannot send, and parses captured frames.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,7 +8,7 @@ pub use onemac_testkit::frames::{Mac, arp_request, mac, neighbour_solicitation};
 
 pub use crate::capture::Injector;
 
-/// A UDP datagram in a frame, with any addresses on both layers.
+/// Builds an Ethernet frame that carries a UDP datagram, with arbitrary MAC and IP addresses.
 #[must_use]
 pub fn udp_datagram(
     source: Mac,
@@ -20,7 +20,7 @@ pub fn udp_datagram(
     ethernet_ip(destination, source, &udp_packet(from.into(), to.into(), payload))
 }
 
-/// The MAC addresses of a frame: source, destination.
+/// Returns the source and destination MAC addresses of a frame.
 #[must_use]
 pub fn ends(frame: &[u8]) -> Option<(Mac, Mac)> {
     Some((*frame[6..].first_chunk()?, *frame.first_chunk()?))
@@ -29,17 +29,17 @@ pub fn ends(frame: &[u8]) -> Option<(Mac, Mac)> {
 /// Contents of an ARP message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Arp {
-    /// Whether the message is a reply; else it is a request.
+    /// Whether the message is a reply rather than a request.
     pub reply: bool,
     /// The sender's IP address.
     pub sender: Ipv4Addr,
-    /// The MAC address that the sender claims for it.
+    /// The MAC address that the sender advertises for its IP address.
     pub sender_mac: Mac,
-    /// The IP address that the message asks for, or that it answers.
+    /// The target IP address of the request or reply.
     pub target: Ipv4Addr,
 }
 
-/// Reads an ARP frame.
+/// Parses an ARP frame.
 #[must_use]
 pub fn arp(frame: &[u8]) -> Option<Arp> {
     let Some(LaxNetSlice::Arp(arp)) = LaxSlicedPacket::from_ethernet(frame).ok()?.net else { return None };
@@ -51,7 +51,8 @@ pub fn arp(frame: &[u8]) -> Option<Arp> {
     })
 }
 
-/// Source and destination address of an IP frame, and its payload if that is of one of the protocols and not a later fragment.
+/// Returns the source and destination addresses of an IP frame. Also returns the payload if it belongs to one of
+/// `protocols` and is not a non-initial fragment.
 fn ip(frame: &[u8], protocols: &[u8]) -> Option<(IpAddr, IpAddr, Option<Vec<u8>>)> {
     let net = LaxSlicedPacket::from_ethernet(frame).ok()?.net?;
     let (from, to, later): (IpAddr, IpAddr, bool) = match &net {
@@ -69,20 +70,21 @@ fn ip(frame: &[u8], protocols: &[u8]) -> Option<(IpAddr, IpAddr, Option<Vec<u8>>
     Some((from, to, payload.map(|inner| inner.payload.to_vec())))
 }
 
-/// Source and destination address of an IP frame.
+/// Returns the source and destination addresses of an IP frame.
 #[must_use]
 pub fn addresses(frame: &[u8]) -> Option<(IpAddr, IpAddr)> {
     ip(frame, &[]).map(|(from, to, _)| (from, to))
 }
 
-/// The type of an ICMP or ICMPv6 message and its bytes from the type on; the addresses show the family.
+/// Returns the type of an ICMP or ICMPv6 message and the whole message, starting at the type field. Use the frame's
+/// addresses to tell the two families apart.
 #[must_use]
 pub fn icmp(frame: &[u8]) -> Option<(u8, Vec<u8>)> {
     let message = ip(frame, &[ICMP, ICMP6])?.2?;
     Some((*message.first()?, message))
 }
 
-/// Reads a neighbour advertisement: its receiver, the address that it is about, and the link address for that.
+/// Parses a neighbour advertisement into its destination, its target address and the target's link-layer address.
 #[must_use]
 pub fn neighbour_advert(frame: &[u8]) -> Option<(Ipv6Addr, Ipv6Addr, Mac)> {
     const TARGET_LINK_ADDRESS: [u8; 2] = [2, 1];
@@ -93,7 +95,7 @@ pub fn neighbour_advert(frame: &[u8]) -> Option<(Ipv6Addr, Ipv6Addr, Mac)> {
     Some((to, target, *link[2..].first_chunk()?))
 }
 
-/// A TCP segment's source and destination port, flags and sequence number.
+/// Returns the source port, destination port, flags and sequence number of a TCP segment.
 #[must_use]
 pub fn tcp(frame: &[u8]) -> Option<(u16, u16, u8, u32)> {
     let segment = ip(frame, &[TCP])?.2?;
@@ -106,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_datagram_reads_back() {
+    fn udp_datagram_round_trips() {
         let from: IpAddr = "198.18.0.1".parse().unwrap();
         let to: IpAddr = "192.0.2.99".parse().unwrap();
         let frame =
@@ -117,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn what_neighbours_say_is_read() {
+    fn parses_arp_and_neighbour_advertisements() {
         use onemac_testkit::frames::{self, icmp_packet};
 
         let (us, them) = (mac("02:00:00:00:00:01"), mac("02:00:00:00:00:02"));

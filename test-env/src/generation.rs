@@ -1,4 +1,4 @@
-//! Number of nftables transactions in a network namespace.
+//! Counts the nftables transactions in a network namespace.
 
 use std::os::fd::AsRawFd;
 
@@ -10,16 +10,17 @@ use nix::sys::socket::{
 
 use crate::Netns;
 
-/// Constants of linux/netfilter/nfnetlink.h and nf_tables.h.
+/// Constants from `linux/netfilter/nfnetlink.h` and `nf_tables.h`.
 const GET_GENERATION: u16 = (10 << 8) | 16;
 const GENERATION_ID: u16 = 1;
 
-/// Reads the kernel's counter, which grows with each transaction of any program.
+/// Reads the kernel's ruleset generation, which increases with every transaction by any process.
 pub fn generation(netns: &Netns) -> Result<u32> {
     netns.within(|| {
         let flags = SockFlag::SOCK_CLOEXEC;
         let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkNetFilter)?;
-        // Length, kind, flags, number, from; family, version, resource.
+        // The netlink header (length, type, flags, sequence number, sender) is followed by the netfilter header
+        // (family, version, resource ID).
         let mut request = [0u8; 20];
         request[..4].copy_from_slice(&20u32.to_ne_bytes());
         request[4..6].copy_from_slice(&GET_GENERATION.to_ne_bytes());
@@ -28,7 +29,7 @@ pub fn generation(netns: &Netns) -> Result<u32> {
         let mut answer = [0u8; 4096];
         let len = recv(socket.as_raw_fd(), &mut answer, MsgFlags::empty())?;
         ensure!(len >= 28, "the kernel answered with {len} bytes");
-        // Attributes: length and kind, then the value, filled up to four bytes.
+        // Each attribute has a length, a type and a value, and is padded to a multiple of four bytes.
         let mut rest = &answer[20..len];
         while let [a, b, c, d, value @ ..] = rest {
             let (length, kind) = (u16::from_ne_bytes([*a, *b]) as usize, u16::from_ne_bytes([*c, *d]));

@@ -1,4 +1,4 @@
-//! Log of the clients' queries and answers, and its evaluation.
+//! Records the clients' queries and replies, and computes statistics from them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,21 +10,21 @@ use anyhow::{Result, ensure};
 use crate::ensure_on_time;
 use crate::failure::SafetyViolation;
 
-/// One answer to one query.
+/// A reply to a query.
 #[derive(Clone, Debug)]
 pub struct Answer {
-    /// Time of arrival.
+    /// Time at which the reply arrived.
     pub at: Instant,
-    /// Name of the host that gave it.
+    /// Name of the host that sent the reply.
     pub who: Arc<str>,
 }
 
-/// One query and its answers.
+/// A query and its replies.
 #[derive(Clone, Debug)]
 pub struct QueryLog {
-    /// Time of sending.
+    /// Time at which the query was sent.
     pub sent: Instant,
-    /// Every answer, in the order of arrival. Exactly one is right.
+    /// All replies, in order of arrival. There should be exactly one.
     pub answers: Vec<Answer>,
 }
 
@@ -33,9 +33,9 @@ pub struct QueryLog {
 pub struct ClientLog {
     /// Address of the client.
     pub client: IpAddr,
-    /// Queries of the client.
+    /// The queries that the client sent.
     pub queries: Vec<QueryLog>,
-    /// Errors other than a missing answer: refused, reset, an answer from the wrong address.
+    /// Errors other than a missing reply, such as a refusal, a reset or a reply from the wrong address.
     pub errors: Vec<String>,
 }
 
@@ -44,22 +44,25 @@ pub struct ClientLog {
 pub struct Log {
     /// One entry for each client.
     pub clients: Vec<ClientLog>,
-    /// Counters of dropped packets during the queries, if some were lost; one line each.
+    /// The packet drop counters that increased during the run, one per line. Empty if no queries were lost.
     pub drops: String,
 }
 
-/// Numbers of v4 and v6 clients by the host that served them last.
+/// Number of IPv4 and IPv6 clients, keyed by the host that served them last.
 pub type Shares = BTreeMap<String, (usize, usize)>;
 
 impl ClientLog {
-    /// The host that answered this client last.
+    /// Returns the host that last replied to this client.
     #[must_use]
     pub fn server(&self) -> Option<&Arc<str>> {
         self.queries.iter().rev().find_map(|query| query.answers.first()).map(|answer| &answer.who)
     }
 
-    /// Time at which the client was served again for good: the first answer after its last unanswered query since `cut`. `None`
-    /// if all queries were answered; `Some(None)` if the client was still without answers at the end of the log.
+    /// Returns the time at which the client recovered, which is the first reply after its last unanswered query since
+    /// `cut`.
+    ///
+    /// Returns `None` if all queries were answered, and `Some(None)` if the client had not recovered by the end of the
+    /// log.
     #[must_use]
     pub fn served_again(&self, cut: Instant) -> Option<Option<Instant>> {
         let last_lost =
@@ -68,7 +71,8 @@ impl ClientLog {
         Some(after.iter().filter_map(|query| query.answers.first()).map(|answer| answer.at).min())
     }
 
-    /// The longest time between two answers, or between `from` and the first, or the last and `to`.
+    /// Returns the longest gap between replies, including the gaps from `from` to the first reply and from the last
+    /// reply to `to`.
     #[must_use]
     pub fn longest_silence(&self, from: Instant, to: Instant) -> Duration {
         let mut times: Vec<Instant> =
@@ -87,19 +91,19 @@ impl ClientLog {
 }
 
 impl Log {
-    /// Queries sent.
+    /// Returns the number of queries sent.
     #[must_use]
     pub fn queries(&self) -> usize {
         self.clients.iter().map(|client| client.queries.len()).sum()
     }
 
-    /// Queries that got exactly one answer.
+    /// Returns the number of queries that got exactly one reply.
     #[must_use]
     pub fn answered_once(&self) -> usize {
         self.each_query().filter(|query| query.answers.len() == 1).count()
     }
 
-    /// Whether every query that was sent since `from` has an answer.
+    /// Returns whether every query sent since `from` has been answered.
     #[must_use]
     pub fn answered_since(&self, from: Instant) -> bool {
         let last = |client: &ClientLog| {
@@ -108,18 +112,18 @@ impl Log {
         self.clients.iter().all(last)
     }
 
-    /// Queries that got no answer.
+    /// Returns the number of queries that got no reply.
     #[must_use]
     pub fn lost(&self) -> usize {
         self.each_query().filter(|query| query.answers.is_empty()).count()
     }
 
-    /// Fails unless every query got exactly one answer, and that from the right address.
+    /// Checks that every query got exactly one reply, and that it came from the right address.
     ///
     /// # Errors
-    /// With the queries that were lost, doubled or wrong.
+    /// Returns an error that lists the queries with missing, duplicate or invalid replies.
     pub fn ensure_once(&self, what: &str) -> Result<()> {
-        // Safety comes first, because loss may be retried.
+        // Check for safety violations first, because packet loss may be retried.
         self.ensure_never_twice(what)?;
         let losers: Vec<String> = self.losers().iter().map(|loser| format!("{loser:?}")).collect();
         ensure_on_time!(
@@ -133,10 +137,10 @@ impl Log {
         Ok(())
     }
 
-    /// Fails if a query got two answers, or one from a wrong address; lost queries are allowed.
+    /// Checks that no query got a duplicate reply or a reply from the wrong address. Lost queries are allowed.
     ///
     /// # Errors
-    /// With the queries.
+    /// Returns an error that lists the offending queries.
     pub fn ensure_never_twice(&self, what: &str) -> Result<()> {
         let (twice, errors) = (self.duplicates(), self.errors());
         if !twice.is_empty() {
@@ -148,13 +152,13 @@ impl Log {
         Ok(())
     }
 
-    /// Clients none of whose queries was answered.
+    /// Returns the clients that never got a reply.
     #[must_use]
     pub fn unserved(&self) -> Vec<IpAddr> {
         self.clients.iter().filter(|client| client.server().is_none()).map(|client| client.client).collect()
     }
 
-    /// Queries with more than one answer, as sentences. Two hosts must never answer the same query.
+    /// Returns a description of each query that got more than one reply. Two hosts must never reply to the same query.
     #[must_use]
     pub fn duplicates(&self) -> Vec<String> {
         let mut found = Vec::new();
@@ -173,7 +177,7 @@ impl Log {
         found
     }
 
-    /// Clients with an unanswered query, and the host that answered each of them last.
+    /// Returns the clients that have an unanswered query, each with the host that last replied to it.
     #[must_use]
     pub fn losers(&self) -> Vec<(IpAddr, Option<&str>)> {
         self.clients
@@ -183,7 +187,7 @@ impl Log {
             .collect()
     }
 
-    /// Every error of every client, as sentences.
+    /// Returns the error messages of all clients.
     #[must_use]
     pub fn errors(&self) -> Vec<String> {
         self.clients
@@ -192,7 +196,7 @@ impl Log {
             .collect()
     }
 
-    /// Number of clients that each host served last.
+    /// Returns the number of clients per host, counting each client for the host that served it last.
     #[must_use]
     pub fn shares(&self) -> Shares {
         let mut shares = Shares::new();
@@ -205,14 +209,14 @@ impl Log {
         shares
     }
 
-    /// The host that served a client last.
+    /// Returns the host that last served `client`.
     #[must_use]
     pub fn server_of(&self, client: IpAddr) -> Option<&str> {
         self.clients.iter().find(|log| log.client == client)?.server().map(|who| &**who)
     }
 
-    /// Time from `cut` until the last client was served again, and the number of clients that had lost queries. `None` if a
-    /// client is still without answers.
+    /// Returns the time from `cut` until the last client was served again, and the number of clients that lost queries.
+    /// Returns `None` if a client has not recovered.
     #[must_use]
     pub fn healed(&self, cut: Instant) -> Option<(Duration, usize)> {
         let mut last = Duration::ZERO;
@@ -224,7 +228,8 @@ impl Log {
         Some((last, hit))
     }
 
-    /// The longest silence of any client in a span of time, and that client.
+    /// Returns the longest gap between replies for any client between `from` and `to`, together with that client's
+    /// address.
     #[must_use]
     pub fn longest_silence(&self, from: Instant, to: Instant) -> Option<(Duration, IpAddr)> {
         self.clients.iter().map(|client| (client.longest_silence(from, to), client.client)).max()
@@ -264,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn healing_counts_from_the_cut_to_the_first_answer_after_the_last_lost_query() {
+    fn recovery_ends_at_first_reply_after_last_lost_query() {
         let start = Instant::now();
         let cut = start + Duration::from_millis(100);
         let log =
@@ -279,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_reaches_to_both_ends_of_the_span() {
+    fn longest_gap_includes_interval_boundaries() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let log = client(start, &[(0, &[300]), (0, &[400]), (0, &[450])]);
@@ -289,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_answer_is_a_duplicate_and_not_an_answer_once() {
+    fn second_reply_counts_as_duplicate() {
         let start = Instant::now();
         let log = log_of(vec![client(start, &[(0, &[1, 2]), (10, &[11]), (20, &[])])]);
         assert_eq!((log.queries(), log.answered_once(), log.lost()), (3, 1, 1));

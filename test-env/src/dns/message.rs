@@ -1,4 +1,4 @@
-//! The question that all clients ask, and the reader of its answers.
+//! Builds the DNS query that all clients send, and parses the replies.
 
 use std::collections::HashMap;
 use std::str::FromStr;
@@ -11,14 +11,14 @@ use hickory_proto::rr::{Name, RecordType};
 
 use crate::nameserver::ZONE;
 
-/// The question, ready to send except for its number.
+/// An encoded query that only needs its ID filled in.
 #[derive(Clone, Debug)]
 pub(super) struct Question {
     bytes: Vec<u8>,
 }
 
 impl Question {
-    /// TXT of the lab's zone with an empty NSID option, which asks the server for its name (RFC 5001).
+    /// Builds a TXT query for the lab's zone with an empty NSID option, which requests the server's name (RFC 5001).
     pub fn new() -> Result<Self> {
         let mut message = Message::new(0, MessageType::Query, OpCode::Query);
         message.add_query(Query::query(Name::from_str(ZONE)?, RecordType::TXT));
@@ -29,7 +29,7 @@ impl Question {
         Ok(Self { bytes: message.to_vec()? })
     }
 
-    /// The message with this number.
+    /// Returns the encoded query with the given ID.
     pub fn numbered(&self, id: u16) -> Vec<u8> {
         let mut bytes = self.bytes.clone();
         bytes[..2].copy_from_slice(&id.to_be_bytes());
@@ -37,14 +37,15 @@ impl Question {
     }
 }
 
-/// Reads answers. Answers of one host differ only in their number, so each text is parsed once.
+/// Parses replies. Replies from the same host differ only in their ID, so the result is cached and each distinct reply
+/// is parsed once.
 #[derive(Debug, Default)]
 pub(super) struct Reader {
     known: HashMap<Vec<u8>, Arc<str>>,
 }
 
 impl Reader {
-    /// The number of an answer and the name of the host that gave it.
+    /// Returns the ID of a reply and the name of the host that sent it.
     pub fn read(&mut self, bytes: &[u8]) -> Result<(u16, Arc<str>)> {
         ensure!(bytes.len() > 12, "an answer of {} bytes", bytes.len());
         let (id, rest) = bytes.split_at(2);
@@ -79,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_numbered_question_reads_back_with_its_number_and_an_nsid_request() {
+    fn query_has_id_and_nsid_option() {
         let bytes = Question::new().unwrap().numbered(0xbeef);
         let message = Message::from_vec(&bytes).unwrap();
         assert_eq!(message.metadata.id, 0xbeef);
@@ -88,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_tells_who_gave_it_also_the_second_time() {
+    fn parses_server_name_from_new_and_cached_replies() {
         let mut message = Message::response(7, OpCode::Query);
         let name = Name::from_str(ZONE).unwrap();
         let text = hickory_proto::rr::rdata::TXT::new(vec!["served".to_owned()]);
@@ -108,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn the_question_itself_is_no_answer() {
+    fn rejects_query_as_reply() {
         let bytes = Question::new().unwrap().numbered(1);
         assert!(Reader::default().read(&bytes).is_err());
     }

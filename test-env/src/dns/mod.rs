@@ -1,4 +1,5 @@
-//! The clients: hundreds of addresses that query the shared address and record each answer, its host and its time.
+//! DNS clients that query the VIP from hundreds of addresses, and record which host sent each reply and when it
+//! arrived.
 
 mod log;
 mod message;

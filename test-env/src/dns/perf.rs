@@ -1,8 +1,8 @@
-//! Queries at a high rate, by Debian's `dnsperf`, from many addresses.
+//! Sends queries at a high rate from many addresses, using Debian's `dnsperf`.
 //!
-//! dnsperf sends from one address, and one address is one slice. So it sends from many ports: on the way out of the clients'
-//! machine each port becomes an address of its own, and back on the way in. This needs no table of connections, since the port
-//! determines the address.
+//! dnsperf sends from a single address, which would map to a single slice. We therefore make it use many source ports,
+//! and translate each port to its own address when a packet leaves the client machine, and back again when a reply
+//! arrives. The translation is stateless, because the port determines the address.
 
 use std::fmt;
 use std::fmt::Write as _;
@@ -22,47 +22,48 @@ use crate::process::{Process, tail};
 use crate::topology::{addr, client_v4, client_v6};
 use crate::wait::poll_until;
 
-/// Number of clients of each family: ports, which become addresses.
+/// Number of clients per address family. Each client is a source port that is translated to an address.
 const CLIENTS: u16 = 250;
-/// First of the ports, below those that the kernel assigns.
+/// The first source port. The ports are below the kernel's ephemeral range.
 const FIRST_PORT: u16 = 20_000;
 /// Source addresses of dnsperf itself; [`client_v4`] and [`client_v6`] never return them.
 const OWN4: &str = "198.18.3.255";
 const OWN6: &str = "2001:db8:100::1:0";
-/// Time after which a query counts as lost, in seconds.
+/// Timeout in seconds, after which a query counts as lost.
 const TIMEOUT_S: u8 = 1;
-/// Limit on unanswered queries: those of some seconds, because dnsperf sends no more at the limit.
+/// Limit on outstanding queries. It allows for several seconds of traffic, because dnsperf stops sending when it
+/// reaches the limit.
 const MOST_WAITING: u32 = 30_000;
-/// Limit on unanswered queries that keeps a server busy without overflowing a packet queue.
+/// A lower limit on outstanding queries, which keeps a server busy without overflowing any packet queue.
 const FEW_WAITING: u32 = 100;
-/// Addresses that are asked by default.
+/// The addresses that are queried by default.
 const SHARED: (Ipv4Addr, Ipv6Addr) = (addr::VIP4, addr::VIP6);
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Counts of dnsperf.
+/// Statistics reported by dnsperf.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Counts {
-    /// Queries sent.
+    /// Number of queries sent.
     pub sent: u64,
-    /// Queries answered.
+    /// Number of queries answered.
     pub completed: u64,
-    /// Queries without an answer within a second.
+    /// Number of queries that got no reply within a second.
     pub lost: u64,
-    /// Queries that were on their way at the end.
+    /// Number of queries that were still in flight at the end.
     pub interrupted: u64,
-    /// Answers with the response code NOERROR.
+    /// Number of replies with the response code NOERROR.
     pub good: u64,
-    /// Longest time until an answer.
+    /// Highest reply latency.
     pub slowest: Duration,
-    /// Time during which queries were sent.
+    /// Duration of the run.
     pub span: Duration,
 }
 
 impl Counts {
-    /// Answered queries a second.
+    /// Returns the number of answered queries per second.
     ///
     /// # Errors
-    /// When some answers had an error code.
+    /// Returns an error if any reply had an error code.
     pub fn per_second(&self) -> Result<f64> {
         ensure!(self.good == self.completed, "some replies had an error code: {self}");
         Ok(self.completed as f64 / self.span.as_secs_f64())
@@ -81,41 +82,41 @@ impl fmt::Display for Counts {
     }
 }
 
-/// Running dnsperfs, one for each family. Dropping them ends them.
+/// Running dnsperf processes, one per address family. They are terminated on drop.
 #[derive(Debug)]
 pub struct Dnsperf {
     runs: Vec<(Process, PathBuf)>,
 }
 
 impl Dnsperf {
-    /// The addresses from which the queries come, equally often from each.
+    /// Returns the source addresses of the queries. Each sends an equal share.
     #[must_use]
     pub fn clients() -> Vec<IpAddr> {
         [client_v4(CLIENTS), client_v6(CLIENTS)].concat()
     }
 
-    /// Starts to send `per_second` queries a second by UDP to the shared addresses, half of them by IPv6, each
-    /// half from 250 addresses. Every host needs its nameserver.
+    /// Starts sending `per_second` UDP queries per second to the VIPs, split evenly between IPv4 and IPv6, with 250
+    /// source addresses per family. Every host must be running its DNS server.
     ///
     /// # Errors
-    /// When dnsperf or the rules that spread its addresses cannot be started.
+    /// Returns an error if dnsperf cannot be started or the address translation rules cannot be loaded.
     pub fn start(lab: &Lab, per_second: u32) -> Result<Self> {
         Self::start_with(lab, SHARED, MOST_WAITING, Some(per_second))
     }
 
-    /// As [`Self::start`], at the highest rate that the machine reaches: each family has 100 queries under way, and sends the
-    /// next as soon as one is answered.
+    /// Like [`Self::start`], but sends at the highest rate that the machine can sustain. Each address family keeps 100
+    /// queries in flight, and sends the next one as soon as a reply arrives.
     ///
     /// # Errors
-    /// As [`Self::start`].
+    /// See [`Self::start`].
     pub fn start_flat_out(lab: &Lab) -> Result<Self> {
         Self::start_flat_out_at(lab, SHARED)
     }
 
-    /// As [`Self::start_flat_out`], to these addresses, one of each family.
+    /// Like [`Self::start_flat_out`], but sends to the given IPv4 and IPv6 addresses.
     ///
     /// # Errors
-    /// As [`Self::start`].
+    /// See [`Self::start`].
     pub fn start_flat_out_at(lab: &Lab, servers: (Ipv4Addr, Ipv6Addr)) -> Result<Self> {
         Self::start_with(lab, servers, FEW_WAITING, None)
     }
@@ -132,7 +133,7 @@ impl Dnsperf {
         fs::write(&queries, format!("{} TXT\n", ZONE.trim_end_matches('.')))?;
         let mut runs = Vec::new();
         for (server, own) in [(IpAddr::from(v4), OWN4), (v6.into(), OWN6)] {
-            // Line by line, so that the log shows the start at once.
+            // Use line buffering so that the startup message appears in the log immediately.
             let mut command = lab.clients().command("stdbuf");
             command.args(["-oL", "dnsperf", "-s", &server.to_string(), "-a", own, "-d"]).arg(&queries);
             command.args(["-x", &FIRST_PORT.to_string(), "-c", &CLIENTS.to_string(), "-l", "86400"]);
@@ -153,10 +154,10 @@ impl Dnsperf {
         Ok(perf)
     }
 
-    /// Waits for as long as the last query may take, and then ends the programs.
+    /// Waits for one query timeout, then stops the dnsperf processes.
     ///
     /// # Errors
-    /// When dnsperf does not end, or prints no readable result.
+    /// Returns an error if dnsperf does not exit or its output cannot be parsed.
     pub fn stop(mut self) -> Result<Counts> {
         sleep(Duration::from_secs(TIMEOUT_S.into()) + Duration::from_millis(200));
         let mut all = Counts::default();
@@ -180,7 +181,8 @@ impl Dnsperf {
     }
 }
 
-/// Replaces each port by an address on the way out, and each address by dnsperf's own on the way in.
+/// Installs rules that map each source port to a client address on egress, and restore dnsperf's own address on
+/// ingress.
 fn spread(lab: &Lab) -> Result<()> {
     let mut rules = String::from("table netdev spread\ndelete table netdev spread\ntable netdev spread {\n");
     rules += "chain out { type filter hook egress device eth0 priority 0;\n";
@@ -211,7 +213,7 @@ fn read(log: &Path) -> Result<Counts> {
     parse(&text).with_context(|| format!("dnsperf said:\n{text}"))
 }
 
-/// Reads dnsperf's final report.
+/// Parses dnsperf's final report.
 fn parse(text: &str) -> Result<Counts> {
     let number = |key: &str| -> Result<f64> {
         let line = text.lines().find_map(|line| line.trim().strip_prefix(key));
@@ -229,7 +231,7 @@ fn parse(text: &str) -> Result<Counts> {
         sent: count("Queries sent:")?,
         completed,
         lost: count("Queries lost:")?,
-        // dnsperf prints these two only if they are not 0.
+        // dnsperf omits these two values when they are 0.
         interrupted: count("Queries interrupted:").unwrap_or(0),
         good: after("NOERROR").and_then(|word| word.parse().ok()).unwrap_or(0),
         slowest: Duration::try_from_secs_f64(after("max ").context("no latency")?.parse()?)?,
@@ -266,7 +268,7 @@ Statistics:
 ";
 
     #[test]
-    fn reads_what_dnsperf_says() {
+    fn parses_dnsperf_report() {
         let counts = Counts {
             sent: 19_905,
             completed: 19_895,
@@ -280,7 +282,7 @@ Statistics:
     }
 
     #[test]
-    fn nothing_interrupted_is_nothing_said_and_other_words_are_an_error() {
+    fn defaults_interrupted_to_zero_and_rejects_malformed_reports() {
         let calm = SAID
             .replace("  Queries interrupted:  3 (0.02%)\n", "")
             .replace("sent:         19905", "sent: 19902");

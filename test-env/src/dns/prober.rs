@@ -1,4 +1,4 @@
-//! Rounds in which every client asks once, and the watch in which all ask all the time.
+//! Probes the VIPs, either in rounds with one query per client or continuously.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -17,19 +17,20 @@ use crate::machine::{Disturbance, log_retry};
 use crate::netns::Netns;
 use crate::topology::{addr, client_v4, client_v6};
 
-/// Time that a client waits for an answer before it asks again.
+/// How long a client waits for a reply before it retries.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Time to listen for second answers after the first ones have arrived.
+/// How long to listen for duplicate replies after the first replies have arrived.
 const LINGER: Duration = Duration::from_millis(400);
-/// Time between two clients' queries in a round. The switch floods each query to every port, and all copies must fit into the
-/// 1,000 packets of one processor's backlog (net.core.netdev_max_backlog), which belongs to the machine and not to the lab.
+/// Delay between the queries of two clients in a round. The switch floods each query to every port, and all copies must
+/// fit into one CPU's backlog of 1,000 packets (`net.core.netdev_max_backlog`). That limit is machine-wide, so the lab
+/// cannot set its own.
 const PAUSE: Duration = Duration::from_micros(100);
-/// Limit on rounds that are repeated because the machine dropped frames.
+/// Maximum number of times that a round is repeated because the machine dropped frames.
 const REPEATS: usize = 5;
-/// Limit on the queries of a client in one round.
+/// Maximum number of queries per client in one round.
 const TRIES: usize = 4;
 
-/// Many clients of the shared addresses.
+/// A set of clients that query the VIPs.
 #[derive(Clone, Debug)]
 pub struct Prober {
     netns: Netns,
@@ -37,7 +38,8 @@ pub struct Prober {
 }
 
 impl Prober {
-    /// Clients at the first `v4` and `v6` addresses of the client ranges, in namespace `netns`.
+    /// Creates clients in `netns` at the first `v4` IPv4 addresses and the first `v6` IPv6 addresses of the client
+    /// ranges.
     #[must_use]
     pub fn new(netns: &Netns, v4: u16, v6: u16) -> Self {
         let mut clients = client_v4(v4);
@@ -45,30 +47,30 @@ impl Prober {
         Self::at(netns, clients)
     }
 
-    /// Clients at these addresses, which `netns` must own.
+    /// Creates clients at the given addresses, which must be assigned in `netns`.
     #[must_use]
     pub fn at(netns: &Netns, clients: Vec<IpAddr>) -> Self {
         Self { netns: netns.clone(), clients }
     }
 
-    /// The clients' addresses.
+    /// Returns the clients' addresses.
     #[must_use]
     pub fn clients(&self) -> &[IpAddr] {
         &self.clients
     }
 
-    /// Every client asks by UDP. A client that gets no answer asks again, four times in all; the round also waits for second
-    /// answers. If the machine itself dropped frames or stood still, lost queries prove nothing: then the round is repeated, a
-    /// few times at most.
+    /// Runs a round in which every client sends a UDP query, with up to four attempts each. The round also waits for
+    /// duplicate replies. If the test machine itself dropped frames or stalled, lost queries prove nothing, so the
+    /// round is repeated up to a few times.
     ///
     /// # Errors
-    /// When the clients cannot be set up. Unanswered queries are only recorded in the log.
+    /// Returns an error if the clients cannot be set up. Unanswered queries are only recorded in the log.
     pub fn udp(&self) -> Result<Log> {
         self.undisturbed(|| self.udp_round())
     }
 
-    /// Makes a round, and adds the counters of dropped packets to its log if queries were lost. If there was no other error and
-    /// the machine itself dropped frames or stood still, the round is repeated.
+    /// Runs a round, and adds the packet drop counters to its log if queries were lost. Repeats the round if there was
+    /// no other error and the test machine itself dropped frames or stalled.
     fn undisturbed(&self, round: impl Fn() -> Result<Log>) -> Result<Log> {
         let mut repeats = 0;
         loop {
@@ -108,9 +110,9 @@ impl Prober {
         })
     }
 
-    /// Lets the first client of each family ask until it is served, so that all machines on the way know the next hop's MAC
-    /// address. After an outage a router may take a second or more to ask for it again, and then sends all packets that it has
-    /// held back at once, more than a processor's backlog takes.
+    /// Sends queries from the first client of each address family until it is served, so that every machine on the path
+    /// has resolved its next hop. After an outage, a router may take a second or more to retry neighbour resolution. It
+    /// then sends all queued packets at once, which would overflow a CPU's backlog.
     fn open_the_way(&self) -> Result<()> {
         let first = |wanted: fn(&IpAddr) -> bool| self.clients.iter().copied().find(wanted);
         let openers: Vec<IpAddr> =
@@ -128,19 +130,19 @@ impl Prober {
         Ok(())
     }
 
-    /// Every client asks by TCP, over a connection of its own.
+    /// Runs a round in which every client sends a query over its own TCP connection.
     ///
     /// # Errors
-    /// As [`Self::udp`].
+    /// See [`Self::udp`].
     pub fn tcp(&self) -> Result<Log> {
         self.undisturbed(|| tcp::round(&self.netns, &self.clients, server_for, PATIENCE * 2, TRIES))
     }
 
-    /// Every client asks by UDP again and again, until [`Watch::stop`]. The queries of all clients are
-    /// spread evenly over each span `every`; no client waits for an answer before it asks again.
+    /// Makes every client send UDP queries continuously until [`Watch::stop`] is called. The clients' queries are
+    /// spread evenly over each interval `every`, and a client does not wait for a reply before sending its next query.
     ///
     /// # Errors
-    /// When the clients cannot be set up.
+    /// Returns an error if the clients cannot be set up.
     pub fn watch(&self, every: Duration) -> Result<Watch> {
         let mut fleet = self.netns.within(|| self.fleet())?;
         let stop = Arc::new(AtomicBool::new(false));
@@ -152,7 +154,7 @@ impl Prober {
                 let mut next = Instant::now();
                 let mut client = 0;
                 while !stop.load(Ordering::Relaxed) {
-                    // A thread that was kept waiting must not send all missed queries in one burst.
+                    // If this thread was delayed, it must not send all the missed queries in one burst.
                     next = next.max(Instant::now().checked_sub(every / 4).unwrap_or(next));
                     while next <= Instant::now() {
                         fleet.ask(client);
@@ -161,7 +163,7 @@ impl Prober {
                     }
                     fleet.listen_until(next)?;
                 }
-                // On a busy machine the last answers take their time.
+                // On a busy machine, the last replies may be slow to arrive.
                 let last = Instant::now().checked_sub(every).unwrap_or(next);
                 fleet.listen_until_served(Instant::now() + PATIENCE * 2, |log| log.answered_since(last))?;
                 fleet.listen_until(Instant::now() + LINGER)?;
@@ -177,7 +179,7 @@ impl Prober {
     }
 }
 
-/// Clients that ask all the time.
+/// Handle for clients that are sending queries continuously.
 #[derive(Debug)]
 pub struct Watch {
     stop: Arc<AtomicBool>,
@@ -186,17 +188,17 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Time at which the clients started to ask.
+    /// Returns the time at which the clients started sending.
     #[must_use]
     pub fn started(&self) -> Instant {
         self.started
     }
 
-    /// Ends the queries, waits for late answers and returns the log. The last queries, those of the final half second, may be
-    /// without an answer for lack of time; the wait covers them.
+    /// Stops sending, waits for late replies and returns the log. The wait ensures that queries from the final half
+    /// second are not counted as lost merely because their replies were still in flight.
     ///
     /// # Errors
-    /// When the clients' thread failed.
+    /// Returns an error if the client thread failed.
     pub fn stop(mut self) -> Result<Log> {
         self.join()
     }
@@ -224,7 +226,7 @@ fn server_for(client: IpAddr) -> SocketAddr {
     }
 }
 
-/// Raises the limit on open files by the number needed.
+/// Raises the open file limit, if necessary, to make room for `needed` files.
 fn raise_file_limit(needed: u64) -> Result<()> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     let wanted = needed.saturating_add(4096).max(soft);

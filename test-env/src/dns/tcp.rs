@@ -1,4 +1,4 @@
-//! TCP clients: a few at a time, each a connection of its own from its own address.
+//! TCP clients. They run a few at a time, and each opens its own connection from its own address.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr};
@@ -14,13 +14,14 @@ use super::log::{Answer, ClientLog, Log, QueryLog};
 use super::message::{Question, Reader};
 use crate::netns::Netns;
 
-/// Connections at one time. Knot's listen queue holds ten; a full one costs the next client a second.
+/// Number of concurrent connections. Knot's listen queue holds ten, and a client that finds it full is delayed by a
+/// second.
 const AT_ONCE: usize = 8;
 
-/// Time after which no client starts to ask; the remaining ones stay unserved.
+/// Time limit for a round. Clients that have not started by then remain unserved.
 const ROUND: Duration = Duration::from_secs(30);
 
-/// Asks once from every address; after a failure again, `tries` times at most.
+/// Sends one query from every address, with up to `tries` attempts each.
 pub(super) fn round(
     netns: &Netns,
     clients: &[IpAddr],
@@ -36,7 +37,7 @@ pub(super) fn round(
         netns.enter()?;
         let mut reader = Reader::default();
         while let Some(client) = clients.get(next.fetch_add(1, Ordering::Relaxed)) {
-            // If no server answers, the time limits of hundreds of clients would add up to an hour.
+            // If no server responds, the timeouts of hundreds of clients would add up to an hour.
             let tries = if started.elapsed() < ROUND { tries } else { 0 };
             let log = ask_client(*client, server(*client), &question, &mut reader, patience, tries);
             logs.lock().push(log);
@@ -64,7 +65,7 @@ fn ask_client(
 ) -> ClientLog {
     let mut log = ClientLog { client, queries: Vec::new(), errors: Vec::new() };
     for _ in 0..tries {
-        // The truncation has no effect: there are never as many tries.
+        // The cast cannot truncate, because the number of attempts is far below 65,536.
         let id = log.queries.len() as u16;
         let mut query = QueryLog { sent: Instant::now(), answers: Vec::new() };
         match exchange(client, server, &question.numbered(id), patience) {
@@ -92,7 +93,7 @@ fn ask_client(
     log
 }
 
-/// Sends one message and reads messages until the server closes.
+/// Sends one message and reads messages until the server closes the connection.
 fn exchange(client: IpAddr, server: SocketAddr, message: &[u8], patience: Duration) -> Result<Vec<Vec<u8>>> {
     let socket = Socket::new(Domain::for_address(server), Type::STREAM, None)?;
     socket.bind(&SocketAddr::new(client, 0).into())?;
@@ -114,7 +115,7 @@ fn exchange(client: IpAddr, server: SocketAddr, message: &[u8], patience: Durati
     split(&received)
 }
 
-/// Cuts a stream into its messages, each led by its length in two bytes.
+/// Splits a stream into messages, each of which has a two-byte length prefix.
 fn split(mut stream: &[u8]) -> Result<Vec<Vec<u8>>> {
     let mut messages = Vec::new();
     while let [high, low, rest @ ..] = stream {
@@ -132,7 +133,7 @@ mod tests {
     use super::split;
 
     #[test]
-    fn a_stream_is_cut_into_its_messages() {
+    fn splits_stream_into_messages() {
         assert_eq!(split(&[]).unwrap(), Vec::<Vec<u8>>::new());
         assert_eq!(split(&[0, 1, 7, 0, 2, 8, 9]).unwrap(), vec![vec![7], vec![8, 9]]);
         assert!(split(&[0, 3, 1, 2]).is_err());

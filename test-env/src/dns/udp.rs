@@ -1,4 +1,4 @@
-//! Many UDP clients on one thread: a socket for each address, all in one epoll set.
+//! Runs many UDP clients on one thread, with one socket per address and a single epoll set.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTime
 use super::log::{Answer, ClientLog, Log, QueryLog};
 use super::message::{Question, Reader};
 
-/// The clients' sockets and their log. Must be made inside the clients' namespace.
+/// The clients' sockets and their log. It must be created inside the clients' namespace.
 #[derive(Debug)]
 pub(super) struct Fleet {
     sockets: Vec<UdpSocket>,
@@ -21,8 +21,8 @@ pub(super) struct Fleet {
 }
 
 impl Fleet {
-    /// Opens a socket at every client address. The sockets are not connected, so that an answer from a
-    /// wrong address is seen and not dropped by the kernel.
+    /// Opens a socket for each client address. The sockets are unconnected, so that a reply from the wrong address is
+    /// received instead of being dropped by the kernel.
     pub fn open(clients: &[IpAddr], server: impl Fn(IpAddr) -> SocketAddr) -> Result<Self> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         let mut sockets = Vec::with_capacity(clients.len());
@@ -47,10 +47,10 @@ impl Fleet {
         })
     }
 
-    /// Sends the next query of a client. Its number in the log is its number on the wire.
+    /// Sends a client's next query. The query's index in the log is used as its DNS message ID.
     pub fn ask(&mut self, client: usize) {
         let log = &mut self.log.clients[client];
-        // Truncation is meant: numbers start again after 65,536 queries of one client.
+        // The truncation is intentional: a client's IDs wrap around after 65,536 queries.
         let message = self.question.numbered(log.queries.len() as u16);
         log.queries.push(QueryLog { sent: Instant::now(), answers: Vec::new() });
         if let Err(error) = self.sockets[client].send_to(&message, self.servers[client]) {
@@ -58,12 +58,12 @@ impl Fleet {
         }
     }
 
-    /// Receives answers until the time is over.
+    /// Receives replies until the deadline.
     pub fn listen_until(&mut self, end: Instant) -> Result<()> {
         let mut events = [EpollEvent::empty(); 64];
         loop {
             let left = end.saturating_duration_since(Instant::now());
-            // Rounded up: a wait of zero would spin through the last millisecond.
+            // Round up, because a zero timeout would busy-loop through the last millisecond.
             let wait = EpollTimeout::try_from(left + Duration::from_micros(999))?;
             let ready = match self.epoll.wait(&mut events, wait) {
                 Ok(ready) => ready,
@@ -79,7 +79,7 @@ impl Fleet {
         }
     }
 
-    /// Receives answers until the log fulfils a condition or the time is over.
+    /// Receives replies until the log satisfies `served` or the deadline passes.
     pub fn listen_until_served(&mut self, end: Instant, served: impl Fn(&Log) -> bool) -> Result<()> {
         while !served(&self.log) && Instant::now() < end {
             self.listen_until(Instant::now() + Duration::from_millis(2))?;
@@ -87,7 +87,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// The log so far.
+    /// Returns the log recorded so far.
     pub fn log(&self) -> &Log {
         &self.log
     }
@@ -121,7 +121,7 @@ impl Fleet {
                 }
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return,
                 Err(error) => {
-                    // An ICMP error; the socket goes on.
+                    // This is an ICMP error, and the socket remains usable.
                     log.errors.push(error.to_string());
                     return;
                 }
@@ -130,7 +130,7 @@ impl Fleet {
     }
 }
 
-/// The last of `count` queries that went out under a 16-bit number.
+/// Returns the index of the most recent of `count` queries that was sent with the given 16-bit ID.
 fn newest_with(count: usize, id: u16) -> Option<usize> {
     let last = count.checked_sub(1)?;
     let back = (last as u16).wrapping_sub(id);
@@ -142,7 +142,7 @@ mod tests {
     use super::newest_with;
 
     #[test]
-    fn numbers_find_their_query_also_after_they_have_started_again() {
+    fn matches_ids_to_queries_after_wraparound() {
         assert_eq!(newest_with(0, 0), None);
         assert_eq!(newest_with(3, 2), Some(2));
         assert_eq!(newest_with(3, 0), Some(0));
