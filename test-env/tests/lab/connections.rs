@@ -1,7 +1,7 @@
-//! No work of an operator, and no trouble of another host, breaks a connection on a living host; and clients of a lost host get
-//! resets at once.
+//! Tests that neither operator actions nor failures of other hosts break connections on a live host, and that clients
+//! of a failed host are reset immediately.
 //!
-//! The numbers are smaller than in `test-env/bench/connections`, one run of which proves more.
+//! These tests are smaller in scale than `test-env/bench/connections`, which gives stronger evidence.
 
 use std::time::Duration;
 
@@ -14,26 +14,26 @@ use onemac_test_env::tcp::{Crowd, Load};
 use onemac_test_env::{Lab, Plan, addr};
 use parking_lot::Mutex;
 
-/// One cluster at a time: beside others, missing processor time would look like lost packets.
+/// Ensures that only one cluster runs at a time. Otherwise, CPU starvation would look like packet loss.
 static ALONE: Mutex<()> = Mutex::new(());
 
 const TRAFFIC: Traffic = Traffic { load: Load { connections: 300, ..Load::USUAL }, newcomers: 50, seed: 1 };
 
-/// Returns a plan whose hosts survive a standstill of a second or two, as virtual machines have: with the default lease all would
-/// begin anew. The bench has the default.
+/// Returns a plan with a lease long enough to survive the stalls of a second or two that occur on virtual machines.
+/// With the default lease, all hosts would have to rejoin. The benchmark uses the default.
 fn patient(hosts: u8) -> Plan {
     Plan::hosts(hosts).lease("3s")
 }
 
 #[test]
 #[ignore = "needs root"]
-fn moves_break_no_connection_and_turn_nobody_away() -> Result<()> {
+fn moves_keep_connections_and_accept_new_clients() -> Result<()> {
     undisturbed(|| moves(&patient(4), 12))
 }
 
 #[test]
 #[ignore = "needs root"]
-fn nor_do_they_where_the_cluster_mac_is_a_groups() -> Result<()> {
+fn moves_keep_connections_in_multicast_modes() -> Result<()> {
     addr::GROUP_MODES.into_iter().try_for_each(|link| undisturbed(|| moves(&patient(4).link(link), 4)))
 }
 
@@ -49,26 +49,26 @@ fn moves(plan: &Plan, count: usize) -> Result<()> {
     Ok(())
 }
 
-/// Returns the number of late resets that are forgiven. On a machine that stands still at the wrong moment, survivors begin anew,
-/// and slices move once more after healing: one client in ten may get its reset late here. The bench allows none.
+/// Returns the number of late resets to tolerate. If the machine stalls at the wrong moment, the surviving hosts rejoin
+/// and slices move again after the failover, so up to one client in ten may be reset late. The benchmark allows none.
 fn nearly_all(death: &Death) -> usize {
     death.had / 10
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_dead_hosts_clients_are_told_at_once_and_nobody_elses() -> Result<()> {
+fn failover_resets_only_clients_of_failed_host() -> Result<()> {
     let _alone = ALONE.lock();
     let death = trial::death(&patient(4), &[], TRAFFIC)?;
     eprintln!("{death}");
     death.ensure_told(nearly_all(&death))
 }
 
-/// Two hosts are drained one after the other and keep their connections, so slices of the host that dies have connections on it,
-/// on those two, or on all three. Its heirs do not reset connections that live elsewhere.
+/// Two hosts are drained in turn and keep their connections, so the failing host's slices have connections on itself,
+/// on those two hosts, or on all three. Its successors must not reset connections that are on other hosts.
 #[test]
 #[ignore = "needs root"]
-fn so_are_those_whose_slices_others_have_connections_of() -> Result<()> {
+fn failover_spares_connections_on_previous_owners() -> Result<()> {
     let _alone = ALONE.lock();
     let load = Load { connections: 300, addresses: 150, ..Load::USUAL };
     let moves = [Move::Drain(3), Move::Drain(1), Move::Resume(3)];
@@ -78,10 +78,10 @@ fn so_are_those_whose_slices_others_have_connections_of() -> Result<()> {
     death.ensure_told(nearly_all(&death))
 }
 
-/// Every packet of a host pays for each chain on a hook.
+/// Each chain attached to a hook adds cost to every packet on the host.
 #[test]
 #[ignore = "needs root"]
-fn the_chain_behind_conntrack_exists_only_while_connections_of_moved_slices_live() -> Result<()> {
+fn connections_chain_exists_only_while_needed() -> Result<()> {
     let _alone = ALONE.lock();
     let lab = Lab::start(&patient(2))?;
     let chains_exist = |what: &str, wanted: bool| {
@@ -93,7 +93,7 @@ fn the_chain_behind_conntrack_exists_only_while_connections_of_moved_slices_live
     };
     lab.start_echoes()?;
     chains_exist("no chain at rest", false)?;
-    // Conntrack must get to know these connections without that chain.
+    // Conntrack must learn these connections while the chain is absent.
     let crowd = Crowd::open_with(lab.clients(), Load::of(40))?;
     let answered = |each| crowd.connections().iter().all(|one| one.answered >= each);
     lab.wait_until("all have answers", Duration::from_secs(60), || Ok(answered(1)))?;

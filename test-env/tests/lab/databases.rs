@@ -1,4 +1,5 @@
-//! A pair of PostgreSQL servers behind one address: the replica follows the address, and there is one writer at a time.
+//! Tests a pair of PostgreSQL servers behind one VIP. The replica replicates from the VIP, and there is only one writer
+//! at a time.
 
 use std::fs;
 use std::io::Write;
@@ -13,23 +14,23 @@ const PATIENCE: Duration = Duration::from_secs(120);
 const CONFIGURATION: &str = "listen_addresses = '*'\nfsync = off\nshared_buffers = 16MB\nmax_connections = 20\n\
     wal_receiver_timeout = 5s\nwal_retrieve_retry_interval = 500ms\n";
 
-/// Directory of Debian's server programs.
+/// Returns the directory that contains Debian's PostgreSQL binaries.
 fn programs() -> Result<PathBuf> {
     let versions = fs::read_dir("/usr/lib/postgresql").context("the package postgresql is missing")?;
     let newest = versions.filter_map(|entry| Some(entry.ok()?.path())).max();
     Ok(newest.context("the package postgresql has no programs")?.join("bin"))
 }
 
-/// The server of one host. Dropping it ends the server.
+/// The PostgreSQL server on one host. Dropping it stops the server.
 struct Database<'a> {
     host: &'a Host,
     data: String,
-    /// Directory of the socket.
+    /// Directory that contains the Unix socket.
     at: String,
 }
 
 impl Database<'_> {
-    /// Runs one of the server's programs as the user that owns the data.
+    /// Runs a PostgreSQL binary as the user that owns the data.
     fn run(&self, program: &str, arguments: &[&str]) -> Result<String> {
         let program = programs()?.join(program).display().to_string();
         let words = [&["-u", "postgres", "--", &program], arguments].concat();
@@ -52,7 +53,7 @@ impl Database<'_> {
         Ok(fs::write(format!("{}/pg_hba.conf", self.data), hosts)?)
     }
 
-    /// Copies the database of whoever serves the shared address, and goes on to follow that address.
+    /// Takes a base backup from whichever host serves the VIP, and sets this server up to replicate from the VIP.
     fn copy(&self) -> Result<()> {
         let from = ["-h", &addr::VIP4.to_string(), "-D", &self.data, "-R", "-c", "fast", "--no-sync"]
             .map(str::to_owned);
@@ -68,7 +69,7 @@ impl Database<'_> {
         started.map(drop).with_context(|| fs::read_to_string(&log).unwrap_or_default())
     }
 
-    /// Asks this very server.
+    /// Runs a query directly on this server, bypassing the VIP.
     fn ask(&self, sql: &str) -> Result<String> {
         let said = self.run("psql", &["-h", &self.at, "-Atc", sql])?;
         Ok(said.trim().to_owned())
@@ -92,13 +93,13 @@ fn psql(netns: &Netns) -> Result<Command> {
     Ok(psql)
 }
 
-/// Writes a row by the shared address, in a new connection.
+/// Inserts a row over a new connection to the VIP.
 fn write(netns: &Netns, row: &str) -> Result<bool> {
     let sql = format!("insert into said values ('{row}')");
     Ok(psql(netns)?.args(["-c", &sql]).stderr(Stdio::null()).status()?.success())
 }
 
-/// A client's connection that stays open.
+/// A persistent client connection.
 struct Session {
     psql: Child,
     input: ChildStdin,
@@ -118,7 +119,7 @@ impl Session {
 
 #[test]
 #[ignore = "needs root"]
-fn a_replica_follows_the_shared_address_and_there_is_one_writer() -> Result<()> {
+fn postgres_switchover_keeps_single_writer() -> Result<()> {
     let mut plan = Plan::hosts(2).lease("3s");
     plan.definition.more = "services:\n  - { name: db, ports: [5432], mode: single, hosts: [h1, h2], cut_connections: true, check: { \
                             type: tcp, interval: 3s, timeout: 3s } }\n"
@@ -136,7 +137,7 @@ fn a_replica_follows_the_shared_address_and_there_is_one_writer() -> Result<()> 
     ensure!(write(client, "second")?, "a new client cannot write");
     lab.wait_until("the replica to follow", PATIENCE, || second.has("second"))?;
 
-    // The service leaves a living host. Its clients must not write there any more.
+    // Move the service off a host that stays up. Its clients must no longer be able to write there.
     let mut session = Session::open(client)?;
     session.write("by the session")?;
     lab.wait_until("the session to write", PATIENCE, || second.has("by the session"))?;
@@ -150,14 +151,14 @@ fn a_replica_follows_the_shared_address_and_there_is_one_writer() -> Result<()> 
     second.run("pg_ctl", &["-D", &second.data, "-w", "promote"])?;
     lab.wait_until("a client to write to the other host", PATIENCE, || write(client, "third"))?;
     ensure!(second.has("third")? && !first.has("third")?, "the former writer is still asked");
-    // It may fail here already: the connection was reset.
+    // This write may already fail, because the connection has been reset.
     let _ = session.write("too late");
     drop(session.input);
     let ended = session.psql.wait()?;
     ensure!(!ended.success(), "the old session still writes");
     ensure!(!first.has("too late")? && !second.has("too late")?, "two hosts were written to");
 
-    // The former writer becomes the replica of whoever serves.
+    // The former primary becomes a replica of whichever host serves the VIP.
     first.run("pg_ctl", &["-D", &first.data, "-m", "immediate", "stop"])?;
     fs::remove_dir_all(&first.data)?;
     first.copy()?;

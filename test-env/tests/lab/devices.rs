@@ -1,5 +1,5 @@
-//! Other programs change a host's devices, addresses, settings and rules: the agent repairs them, or the host leaves and returns
-//! by itself; and every client gets one answer.
+//! Tests external changes to a host's interfaces, addresses, sysctls and rules. Either the agent repairs the change, or
+//! the host leaves and rejoins automatically. Every client must get exactly one reply.
 
 use std::io::Write;
 use std::process::{Child, Stdio};
@@ -16,7 +16,7 @@ use serde_json::Value;
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOAD: Load = Load { v4: 40, v6: 40, every: Duration::from_millis(40) };
 
-/// A cluster of three with numbered clients, and a watch on the switch.
+/// A three-host cluster with clients that send numbered requests, and a monitor on the switch's MAC table.
 struct Scene {
     lab: Lab,
     switch: FdbWatch,
@@ -25,7 +25,7 @@ struct Scene {
 
 impl Scene {
     fn start() -> Result<Self> {
-        // The machine may stand still for a second or two.
+        // The long lease tolerates machine stalls of a second or two.
         let lab = Lab::build(&Plan::hosts(3).lease("3s"))?;
         let switch = lab.switch().watch(lab.dir())?;
         lab.start_responders()?;
@@ -37,7 +37,7 @@ impl Scene {
         Ok(scene)
     }
 
-    /// Waits until all clients are answered, by all of these hosts and by no other.
+    /// Waits until all clients get replies, and the replies come from exactly the given hosts.
     fn served(&self, when: &str, by: &[u8]) -> Result<()> {
         let from = Instant::now();
         self.lab.wait_until(&format!("{when}, {by:?} answer everybody"), PATIENCE, || {
@@ -48,7 +48,8 @@ impl Scene {
         Ok(())
     }
 
-    /// Fails if a client got two answers outside these spans of time, or the switch ever learned the cluster MAC.
+    /// Fails if a client got duplicate replies outside the given time ranges, or if the switch ever learned the cluster
+    /// MAC.
     fn end(mut self, but: &[(Instant, Instant)]) -> Result<()> {
         let sightings = self.switch.sightings(addr::CLUSTER_MAC)?;
         ensure!(sightings.is_empty(), "the switch learned the cluster MAC:\n{}", sightings.join("\n"));
@@ -76,13 +77,13 @@ impl Scene {
     }
 }
 
-/// Fails if the host has begun another incarnation.
+/// Fails if the host has started a new incarnation.
 fn ensure_goes_on(host: &Host, life: u64) -> Result<()> {
     ensure!(host.incarnation()? == life, "{} has begun another life:\n{}", host.name(), host.agent_log(1000));
     Ok(())
 }
 
-/// Whether a warning in the status has these words.
+/// Returns whether any warning in the host's status contains the given text.
 fn tells(host: &Host, words: &str) -> Result<bool> {
     let status = host.status()?;
     let warnings = status["warnings"].as_array().context("no warnings in the status")?;
@@ -94,7 +95,7 @@ fn is_out(host: &Host) -> Result<bool> {
     Ok(status["state"] == "joining")
 }
 
-/// Returns the state of the shared device that must be restored: addresses, flags, MTU, and settings.
+/// Returns the state of the VIP interface that the agent must restore: addresses, flags, MTU and sysctls.
 fn ground(host: &Host) -> Result<String> {
     let netns = host.netns();
     let json: Value = serde_json::from_str(&netns.run("ip", &["-j", "addr", "show", "dev", "onemac0"])?)?;
@@ -115,10 +116,10 @@ fn ground(host: &Host) -> Result<String> {
 
 #[test]
 #[ignore = "needs root"]
-fn what_others_do_to_the_shared_device_is_put_right_at_once() -> Result<()> {
+fn external_changes_to_vip_interface_are_repaired() -> Result<()> {
     let scene = Scene::start()?;
     let blows = [
-        // `ip` reports a failure if the agent is quicker.
+        // `ip` reports a failure if the agent restores the addresses before it has finished.
         "ip addr flush dev onemac0 || true",
         "ip -6 addr flush dev onemac0 || true",
         "ip link set onemac0 down",
@@ -130,7 +131,7 @@ fn what_others_do_to_the_shared_device_is_put_right_at_once() -> Result<()> {
         "ip link set onemac0 mtu 1300",
         "ip link set onemac0 arp off",
         "ip link set eth0 mtu 1400; ip link set eth0 mtu 1500",
-        // The larger of both values counts.
+        // The kernel uses the larger of the `all` and per-interface values.
         "cd /proc/sys/net/ipv4/conf; echo 1 > all/rp_filter; cd onemac0; echo 1 > rp_filter; \
          echo 0 > arp_ignore; echo 1 > forwarding",
         "cd /proc/sys/net/ipv4/conf/eth0; echo 0 > arp_ignore; echo 0 > arp_announce",
@@ -142,7 +143,7 @@ fn what_others_do_to_the_shared_device_is_put_right_at_once() -> Result<()> {
     for (blow, n) in blows.iter().zip((0..3).cycle()) {
         let (host, (_, whole)) = (&hosts[n], &before[n]);
         host.netns().run("sh", &["-c", blow])?;
-        // Longer than the interval of the agent's checks, so that a later change would show.
+        // Wait longer than the agent's check interval, so that any delayed change becomes visible.
         sleep(Duration::from_millis(1500));
         scene.wait(&format!("{} is whole after `{blow}`", host.name()), || {
             let now = ground(host)?;
@@ -161,7 +162,7 @@ fn what_others_do_to_the_shared_device_is_put_right_at_once() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn who_is_fought_without_end_gives_its_slices_up_and_comes_back() -> Result<()> {
+fn host_releases_slices_during_persistent_interference() -> Result<()> {
     let scene = Scene::start()?;
     let host = scene.lab.host(2);
     let from = Instant::now();
@@ -178,7 +179,7 @@ fn who_is_fought_without_end_gives_its_slices_up_and_comes_back() -> Result<()> 
     scene.wait("h2 is out and tells why", || Ok(is_out(host)? && tells(host, "keeps changing")?))?;
     scene.served("while h2 is fought", &[1, 3])?;
     eprintln!("the others serve its clients after {:.1?}", from.elapsed());
-    // h2 may begin anew at any moment.
+    // h2 may start a new incarnation at any moment.
     scene.wait("all say why h2 serves nobody", || {
         for host in scene.lab.hosts() {
             let why = &host.status()?["hosts"][1]["services"]["default"]["why"];
@@ -194,7 +195,7 @@ fn who_is_fought_without_end_gives_its_slices_up_and_comes_back() -> Result<()> 
     scene.end(&[])
 }
 
-/// Running `nft` that owns the table: the kernel refuses every other program's changes.
+/// A running `nft` process that owns the table, so the kernel rejects changes from any other process.
 struct Owner(Child);
 
 impl Owner {
@@ -202,7 +203,7 @@ impl Owner {
         let mut child =
             host.netns().command("nft").arg("-i").stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
         let input = child.stdin.as_mut().context("nft has no input")?;
-        // One line is one transaction: the agent cannot act in between.
+        // A single line is a single transaction, so the agent cannot intervene between the two commands.
         input.write_all(b"flush ruleset; add table netdev onemac { flags owner; }\n")?;
         Ok(Self(child))
     }
@@ -217,7 +218,7 @@ impl Drop for Owner {
 
 #[test]
 #[ignore = "needs root"]
-fn rules_that_can_not_be_put_back_take_the_shared_device_down() -> Result<()> {
+fn vip_interface_goes_down_if_rules_cannot_be_restored() -> Result<()> {
     let scene = Scene::start()?;
     let host = scene.lab.host(2);
     let from = Instant::now();
@@ -225,16 +226,16 @@ fn rules_that_can_not_be_put_back_take_the_shared_device_down() -> Result<()> {
     scene.wait("the shared device is down", || {
         Ok(host.netns().run("ip", &["link", "show", "dev", "onemac0"])?.contains("state DOWN"))
     })?;
-    // From the loss of the rules to the closing of the gate, no rule judges packets.
+    // No rules filter packets between the loss of the ruleset and the VIP interface being taken down.
     let closed = Instant::now();
     scene.wait("h2 tells why it is out", || {
         Ok(is_out(host)? && tells(host, "cannot install the nftables rules")?)
     })?;
     scene.served("while h2 has no rules", &[1, 3])?;
-    // The kernel answers for an address of a device that is down on every other card.
+    // If the VIP stayed on an interface that is down, the kernel would still reply for it on every other interface.
     let local = host.netns().run("ip", &["route", "show", "table", "local"])?;
     ensure!(!local.contains(&addr::VIP4.to_string()), "h2 still has the shared address:\n{local}");
-    // Longer than a lease: probes that are missing now say nothing about the time after the repair.
+    // Wait longer than a lease. Probes that are missed now must not count against the host after the repair.
     sleep(Duration::from_secs(4).saturating_sub(from.elapsed()));
     drop(owner);
     scene.lab.wait_settled()?;
@@ -250,7 +251,7 @@ fn rules_that_can_not_be_put_back_take_the_shared_device_down() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn the_service_device_is_followed_when_it_is_renamed() -> Result<()> {
+fn follows_renamed_service_interface() -> Result<()> {
     let scene = Scene::start()?;
     let host = scene.lab.host(2);
     let chatter = Chatter::start(host);
@@ -280,13 +281,13 @@ fn the_service_device_is_followed_when_it_is_renamed() -> Result<()> {
     let reload = host.onemac(&["reload"])?;
     ensure!(reload.code == 0, "{reload:?}");
     ensure_goes_on(host, life)?;
-    // A restarted agent also finds the renamed device.
+    // A restarted agent also finds the renamed interface.
     host.kill_agent();
     host.start_agent()?;
     scene.lab.wait_settled()?;
     scene.served("after the agent was killed", &[1, 2, 3])?;
     ensure!(tells(host, "is now called lan0")?, "{}", host.status()?["warnings"]);
-    // The definition follows, on all hosts.
+    // Update the configuration on all hosts to use the new name.
     let mut definition = scene.lab.definition().clone();
     definition.hosts[1].interface = "lan0".to_owned();
     for host in scene.lab.hosts() {
@@ -305,7 +306,7 @@ fn the_service_device_is_followed_when_it_is_renamed() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_host_is_out_while_its_service_device_is_gone_or_down() -> Result<()> {
+fn host_leaves_while_service_interface_is_missing_or_down() -> Result<()> {
     let scene = Scene::start()?;
     let host = scene.lab.host(2);
     for same_index in [false, true] {
@@ -341,7 +342,7 @@ fn a_host_is_out_while_its_service_device_is_gone_or_down() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_service_device_may_change_its_address_and_its_largest_packet() -> Result<()> {
+fn handles_mac_and_mtu_changes_on_service_interface() -> Result<()> {
     let scene = Scene::start()?;
     let (host, life) = (scene.lab.host(2), scene.lab.host(2).incarnation()?);
     let new = "02:00:00:00:99:02";
@@ -352,7 +353,7 @@ fn a_service_device_may_change_its_address_and_its_largest_packet() -> Result<()
     })?;
     scene.served("with another MAC address", &[1, 2, 3])?;
     ensure_goes_on(host, life)?;
-    // Planned moves relay packets to the new address: those that the old owner still gets arrive.
+    // During planned moves, packets that still reach the old owner are relayed to the new MAC address.
     let others = Clients::start(scene.lab.clients(), LOAD)?;
     for order in ["drain", "resume"] {
         let done = scene.lab.host(1).onemac(&[order])?;
@@ -363,7 +364,7 @@ fn a_service_device_may_change_its_address_and_its_largest_packet() -> Result<()
     }
     let results = others.stop()?;
     results.ensure_never_twice("in planned moves")?;
-    // One lost number in ten thousand is forgiven, as in secret.rs.
+    // Tolerate one lost request in ten thousand, as in secret.rs.
     ensure!(
         results.lost() * 10_000 <= results.sent(),
         "{} of {} numbers lost in planned moves",
@@ -382,7 +383,7 @@ fn a_service_device_may_change_its_address_and_its_largest_packet() -> Result<()
         scene.served(&format!("with MTU {size}"), &[1, 2, 3])?;
     }
     ensure_goes_on(host, life)?;
-    // Too small for IPv6.
+    // This MTU is too small for IPv6.
     host.netns().ip("link set eth0 mtu 1200")?;
     let is_blind = || Ok(host.status()?["hosts"][1]["blind"] == true);
     scene.wait("h2 has no IPv6", is_blind)?;
@@ -396,7 +397,7 @@ fn a_service_device_may_change_its_address_and_its_largest_packet() -> Result<()
     host.route_by("eth0")?;
     scene.lab.wait_settled()?;
     scene.served("with MTU 1500 again", &[1, 2, 3])?;
-    // Without its addresses and routes the host could not answer, and had to give its slices up once more.
+    // While its addresses and routes were missing, the host could not reply and had to release its slices again.
     scene.wait("h2 owns its share again", || Ok(owned_slices(&host.status()?)? > 0))?;
     scene.end(&[])
 }

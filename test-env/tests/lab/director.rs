@@ -1,4 +1,4 @@
-//! Director mode with nftables: the hosts forward requests of real clients to real servers that run Debian's nginx.
+//! Tests director mode with nftables. The hosts forward client requests to real servers running Debian's nginx.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -13,7 +13,8 @@ use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Builds two directors, with `servers` real servers behind them. `backends` are the keys before `servers`.
+/// Builds two directors with `servers` real servers behind them. `backends` holds the config keys that precede the
+/// server list.
 fn lab(
     servers: u8,
     backends: &str,
@@ -53,7 +54,7 @@ fn counted(lab: &Lab, value: impl Fn(&Value) -> Option<u64>) -> Result<u64> {
     Ok(of(1)? + of(2)?)
 }
 
-/// Waits until each of these hosts sees `healthy` healthy servers.
+/// Waits until each of the given hosts reports `healthy` servers as healthy.
 fn wait_healthy(lab: &Lab, hosts: &[usize], healthy: usize) -> Result<()> {
     lab.wait_until(&format!("{healthy} healthy servers"), PATIENCE, || {
         for host in hosts {
@@ -66,7 +67,7 @@ fn wait_healthy(lab: &Lab, hosts: &[usize], healthy: usize) -> Result<()> {
     .map(drop)
 }
 
-/// Opens new connections; returns how many each server answers.
+/// Opens new connections and returns how many each server handles.
 fn asked(lab: &Lab, of_each: u16) -> Result<BTreeMap<String, usize>> {
     let visitors = Visitors::come(lab.clients(), of_each)?;
     Ok(["s1", "s2", "s3", "s4", "h1", "h2"]
@@ -76,7 +77,8 @@ fn asked(lab: &Lab, of_each: u16) -> Result<BTreeMap<String, usize>> {
         .collect())
 }
 
-/// Waits until exactly these servers answer new connections: a director knows of a change before its kernel does.
+/// Waits until exactly the given servers handle new connections. Polling is needed because a director learns of a
+/// change before its kernel is updated.
 fn wait_served_by(lab: &Lab, servers: &[&str]) -> Result<()> {
     lab.wait_until(&format!("new clients to come to {servers:?} alone"), PATIENCE, || {
         let served = asked(lab, 30)?;
@@ -115,7 +117,7 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
         let all = counted(&lab, |backend| backend["traffic"]["connections"].as_u64())?;
         let packets = counted(&lab, |backend| backend["traffic"]["packets_in"].as_u64())?;
         let bytes = counted(&lab, |backend| backend["traffic"]["bytes_in"].as_u64())?;
-        // Each client has sent at least three packets: to open a connection, to ask, and to acknowledge.
+        // Each client has sent at least three packets: the SYN, the request and an ACK.
         ensure!(all >= 120 && packets >= 360 && bytes > 40 * packets, "{all}, {packets}, {bytes}");
         Ok(true)
     })?;
@@ -130,14 +132,14 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
         "the switch has learned the cluster MAC: {seen:?}"
     );
 
-    // A server that asks for the service itself gets its own answer.
+    // A real server that connects to the service is served by itself.
     let vip = SocketAddr::new(addr::VIP4.into(), 80);
     for server in &servers {
         let answered = server.netns().run("curl", &["-sS", "--max-time", "5", &format!("http://{vip}/")])?;
         ensure!(answered == server.name(), "{} asks, and {answered} answers", server.name());
     }
 
-    // A server without the shared address would not answer its clients.
+    // A server that lacks the VIP could not reply to its clients.
     let held = format!("addr del {}/32 dev lo", addr::VIP4);
     servers[2].netns().ip(&held)?;
     wait_healthy(&lab, &[1, 2], 5)?;
@@ -147,7 +149,7 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
     servers[2].netns().ip(&held.replace("del", "add"))?;
     wait_healthy(&lab, &[1, 2], 6)?;
 
-    // A drained server keeps its visitors and gets no new ones, through either director.
+    // A drained server keeps its existing connections, and neither director sends it new ones.
     for address in [servers[0].v4(), servers[0].v6()] {
         let drained = lab.host(2).onemac(&["backend", "drain", &address.to_string()])?;
         ensure!(drained.code == 0, "{drained:?}");
@@ -166,7 +168,7 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
     }
     lab.wait_until("the server to be back", PATIENCE, || Ok(asked(&lab, 30)?.contains_key("s1")))?;
 
-    // The same holds for a server that a reload removes; another reload brings it back.
+    // The same applies to a server that is removed by a reload. A second reload adds it back.
     let whole: Vec<String> = lab
         .hosts()
         .iter()
@@ -190,7 +192,7 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
         visitors.ask()?;
     }
 
-    // A restarted agent continues with the last one's knowledge of the servers.
+    // A restarted agent keeps the server health state from the previous process.
     let ill = |host: usize| lab.host(host).agent_log(10_000).matches("web is unhealthy on this host").count();
     let before = ill(2);
     let restarted = lab.host(2).onemac(&["restart"])?;
@@ -205,7 +207,7 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
     lab.wait_settled()?;
     visitors.ask()?;
 
-    // Unhealthy servers get no clients; when all are unhealthy, the sorry server answers.
+    // Unhealthy servers get no clients. When all are unhealthy, the sorry server takes over.
     servers[1].stop_web()?;
     wait_healthy(&lab, &[2], 4)?;
     wait_served_by(&lab, &["s1", "s3"])?;
@@ -223,7 +225,7 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
     Ok(())
 }
 
-/// Some clients have the director itself as their server: those connections stay where they are.
+/// Some clients are served by the director itself. Those connections stay on that host.
 #[test]
 #[ignore = "needs root"]
 fn direct_keeps_every_connection_when_slices_move() -> Result<()> {
@@ -262,7 +264,7 @@ fn direct_keeps_every_connection_when_slices_move() -> Result<()> {
     Ok(())
 }
 
-/// Returns the server that answers one IPv4 client.
+/// Returns the name of the server that handles a request from one IPv4 client.
 fn vip4_served(lab: &Lab) -> Result<String> {
     let url = format!("http://{}/", addr::VIP4);
     lab.clients().run("curl", &["-sS", "--max-time", "5", "--interface", "198.18.0.1", &url])
@@ -270,7 +272,7 @@ fn vip4_served(lab: &Lab) -> Result<String> {
 
 #[test]
 #[ignore = "needs root"]
-fn nat_translates_ports_and_leaves_nothing() -> Result<()> {
+fn nat_translates_ports_and_cleans_up() -> Result<()> {
     let (lab, servers) = lab(2, "      method: nat\n      scheduler: wrr\n      snat: true\n", |server| {
         let (v4, v6) = (server.v4(), server.v6());
         format!(
@@ -295,13 +297,13 @@ fn nat_translates_ports_and_leaves_nothing() -> Result<()> {
         ensure!(living == 80 && all >= 80, "{living} living connections of {all}");
         Ok(true)
     })?;
-    // A server may be a client too, and any server may answer it.
+    // A real server can also be a client, and any server may handle its request.
     for server in &servers {
         for vip in [addr::VIP4.to_string(), format!("[{}]", addr::VIP6)] {
             server.netns().run("curl", &["-sSf", "--max-time", "5", &format!("http://{vip}/")])?;
         }
     }
-    // A planned move breaks no connection.
+    // A planned move does not break any connections.
     let drained = lab.host(1).onemac(&["drain"])?;
     ensure!(drained.code == 0, "{drained:?}");
     lab.wait_settled()?;
@@ -316,10 +318,10 @@ fn nat_translates_ports_and_leaves_nothing() -> Result<()> {
     Ok(())
 }
 
-/// The directors are servers by their own addresses, at another port, and by `local`.
+/// The directors also act as real servers on a different port, configured both by their own addresses and as `local`.
 #[test]
 #[ignore = "needs root"]
-fn directors_are_servers_too() -> Result<()> {
+fn directors_can_be_real_servers() -> Result<()> {
     let mut plan = Plan::hosts(2).lease("2s");
     let service = |port: u16, servers: &str| {
         format!(
@@ -352,7 +354,7 @@ fn directors_are_servers_too() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_weight_follows_what_the_server_says_of_its_load() -> Result<()> {
+fn weight_follows_server_load_feedback() -> Result<()> {
     let (lab, servers) = lab(
         2,
         "      method: nat\n      scheduler: wrr\n      snat: true\n      check: { type: http, path: /load, \
@@ -371,14 +373,14 @@ fn a_weight_follows_what_the_server_says_of_its_load() -> Result<()> {
     let mut visitors = Visitors::come(lab.clients(), 60)?;
     ensure!(visitors.on("s2") >= 30, "s2 has {} of 120 visitors", visitors.on("s2"));
 
-    // A fifth of its weight, so a sixth of the new clients.
+    // With a fifth of its weight, the server gets a sixth of the new clients.
     servers[1].say_load("20% idle\n")?;
     lab.wait_until("s2 to get a sixth", PATIENCE, || {
         let found = asked(&lab, 100)?;
         ensure!(found.get("s2").is_some_and(|count| (10..60).contains(count)), "{found:?}");
         Ok(true)
     })?;
-    // The share may be right while one of the two directors has yet to learn it.
+    // The distribution may already look right before both directors have learned the new weight.
     lab.wait_until("the list to say so", PATIENCE, || {
         let told = lab.host(1).onemac(&["backend", "list"])?.stdout;
         ensure!(told.contains("100 (20 %)"), "{told}");
@@ -387,7 +389,7 @@ fn a_weight_follows_what_the_server_says_of_its_load() -> Result<()> {
     servers[1].say_load("0")?;
     wait_served_by(&lab, &["s1"])?;
     visitors.ask()?;
-    // If every server asks for no clients, all get them all the same.
+    // If every server reports a weight of zero, all of them still get clients.
     servers[0].say_load("0")?;
     wait_served_by(&lab, &["s1", "s2"])?;
     servers[0].say_load("fine")?;
@@ -397,10 +399,10 @@ fn a_weight_follows_what_the_server_says_of_its_load() -> Result<()> {
     Ok(())
 }
 
-/// Answers of a real server meet a narrow link behind the router, whose error messages go to the shared address.
+/// A real server's replies cross a low-MTU link behind the router, which sends its ICMP errors to the VIP.
 #[test]
 #[ignore = "needs root"]
-fn datagrams_and_large_answers_by_a_narrow_way() -> Result<()> {
+fn udp_and_large_responses_cross_low_mtu_link() -> Result<()> {
     let mut plan = Plan { narrow_mtu: Some(1300), ..Plan::hosts(2).lease("2s") };
     let service = |name: &str, port: u16, method: &str| {
         let servers: String = (1..=2)
@@ -447,7 +449,7 @@ fn datagrams_and_large_answers_by_a_narrow_way() -> Result<()> {
             fetched.with_context(|| format!("{method}: a large answer to {client}"))?;
         }
     }
-    // A client that continues from the same port does not stay with a server that is gone.
+    // A client that keeps using the same source port is moved off a server that is down.
     let client = client_v4(1)[0];
     for port in [5300, 5301] {
         let socket = lab.clients().within(|| Ok(UdpSocket::bind((client, 0))?))?;
@@ -463,7 +465,7 @@ fn datagrams_and_large_answers_by_a_narrow_way() -> Result<()> {
             first = answered()?;
             Ok(true)
         })?;
-        // Each machine has two servers, in this order.
+        // Each machine has two entries in `servers`, one per port.
         let gone = (if first == "s1" { 0 } else { 2 }) + usize::from(port == 5301);
         servers[gone] = None;
         lab.wait_until("the other server", PATIENCE, || Ok(answered()? != first))?;
@@ -473,7 +475,7 @@ fn datagrams_and_large_answers_by_a_narrow_way() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn what_cannot_be_forwarded_is_refused_before_anything_is_made() -> Result<()> {
+fn rejects_invalid_backends_before_setup() -> Result<()> {
     let plan = Plan::hosts(1);
     let lab = Lab::build(&plan)?;
     let refused = |backends: &str, why: &str| -> Result<()> {
@@ -483,7 +485,7 @@ fn what_cannot_be_forwarded_is_refused_before_anything_is_made() -> Result<()> {
         lab.host(1).write_definition(&definition)?;
         let file = lab.host(1).definition_path().display().to_string();
         let ended = lab.host(1).onemac(&["run", "--config", &file, "--host", "h1"])?;
-        // A missing route is a failure, not a wrong definition: it may come later.
+        // A missing route is a runtime failure rather than a config error, because the route may appear later.
         let code = if why == "behind a router" { 1 } else { 2 };
         ensure!(ended.code == code && ended.stderr.contains(why), "{backends}: {ended:?}");
         let links = lab.host(1).netns().run("ip", &["-br", "link"])?;
@@ -505,7 +507,7 @@ fn what_cannot_be_forwarded_is_refused_before_anything_is_made() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn what_would_leave_clients_without_an_answer_is_told_before_the_start() -> Result<()> {
+fn preflight_checks_warn_about_unserved_clients() -> Result<()> {
     let mut plan = Plan::hosts(1);
     plan.definition.more =
         "services:\n  - { name: web, ports: [80], backends: { method: direct, scheduler: wlc, \
@@ -524,7 +526,7 @@ fn what_would_leave_clients_without_an_answer_is_told_before_the_start() -> Resu
 
 #[test]
 #[ignore = "needs root"]
-fn one_port_leads_to_other_servers_at_each_shared_address() -> Result<()> {
+fn same_port_can_have_different_servers_per_vip() -> Result<()> {
     let third = Ipv4Addr::new(192, 0, 2, 99);
     let mut plan = Plan::hosts(2).lease("2s");
     plan.definition.vips.push(third.into());

@@ -1,4 +1,5 @@
-//! Queries at a high rate, counted by an independent program: it asks from many addresses, and counts losses.
+//! Tests the dnsperf wrapper, an independent load generator that sends queries at a high rate from many addresses and
+//! counts losses.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,14 +12,14 @@ use onemac_test_env::{Capture, Lab, Plan, addr, frames};
 
 #[test]
 #[ignore = "needs root"]
-fn dnsperf_asks_from_many_addresses_and_counts_what_is_lost() -> Result<()> {
+fn dnsperf_uses_many_addresses_and_counts_losses() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
-    // No agent: the host simply has the shared addresses.
+    // No agent runs here. The VIPs are assigned to the host directly.
     let (v4, v6) = (addr::VIP4, addr::VIP6);
     host.netns().ip(&format!("addr add {v4}/32 dev eth0\naddr add {v6}/128 dev eth0 nodad"))?;
     lab.start_nameservers()?;
-    // Machines that have not met yet lose the first packets of a burst.
+    // Warm up first, because the start of a burst is lost while the machines resolve each other's addresses.
     Dnsperf::start(&lab, 1000)?.stop()?;
 
     let tap = Capture::start(host.netns(), "eth0")?;
@@ -30,7 +31,7 @@ fn dnsperf_asks_from_many_addresses_and_counts_what_is_lost() -> Result<()> {
     let asked = tap.stop()?;
     let clients: BTreeSet<IpAddr> = asked
         .iter()
-        // The clients' machine rejects an answer that comes after dnsperf has ended, from an address of its own.
+        // If a reply arrives after dnsperf has exited, the client machine sends an ICMP error from its own address.
         .filter(|frame| !frame.outgoing && frames::icmp(&frame.data).is_none())
         .filter_map(|frame| frames::addresses(&frame.data))
         .filter(|(_, to)| *to == v4 || *to == v6)

@@ -1,4 +1,5 @@
-//! `onemac doctor`: no finding for a healthy cluster, and for each of several broken machines the finding that names the fault.
+//! Tests that `onemac doctor` finds nothing wrong with a healthy cluster, and identifies the fault on each of several
+//! misconfigured machines.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -9,14 +10,14 @@ use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Returns the doctor's exit code and its report about a host.
+/// Runs `onemac doctor` on a host and returns its exit code and report.
 fn examine(host: &Host, arguments: &[&str]) -> Result<(i32, Value)> {
     let ended = host.onemac(&[&["doctor", "--json"], arguments].concat())?;
     let report = serde_json::from_str(&ended.stdout).with_context(|| format!("{ended:?}"))?;
     Ok((ended.code, report))
 }
 
-/// Returns the doctor's report before the first start of this host.
+/// Runs `onemac doctor` as it would be run before the host's agent is first started.
 fn before_start(host: &Host) -> Result<(i32, Value)> {
     let file = host.definition_path().display().to_string();
     examine(host, &[&file, "--host", &host.name()])
@@ -26,7 +27,7 @@ fn bad(report: &Value) -> Vec<&Value> {
     report["findings"].as_array().into_iter().flatten().filter(|finding| finding["bad"] == true).collect()
 }
 
-/// Fails unless there is a bad finding with all these words, and code 1.
+/// Fails unless the exit code is 1 and the report has a failed check that contains all the given words.
 fn finds((code, report): (i32, Value), words: &[&str]) -> Result<()> {
     let has = |finding: &&&Value| words.iter().all(|word| finding.to_string().contains(word));
     ensure!(code == 1 && bad(&report).iter().any(|f| has(&f)), "no {words:?} in {code} {report:#}");
@@ -47,7 +48,7 @@ const SERVICES: &str = "services:\n  - { name: dns, ports: [53], protocols: [udp
 
 #[test]
 #[ignore = "needs root"]
-fn a_healthy_cluster_is_healthy_and_a_dead_host_is_not() -> Result<()> {
+fn doctor_passes_healthy_cluster_and_reports_faults() -> Result<()> {
     let mut plan = Plan::hosts(3);
     plan.definition.more = SERVICES.into();
     let lab = Lab::build(&plan)?;
@@ -66,7 +67,7 @@ fn a_healthy_cluster_is_healthy_and_a_dead_host_is_not() -> Result<()> {
     });
     content.with_context(|| format!("{last:#}"))?;
     is_content(examine(host, &[])?)?;
-    // The doctor is also content with the file that the agent runs with.
+    // The doctor also accepts the config file that the running agent uses.
     is_content(before_start(host)?)?;
     let text = host.onemac(&["doctor"])?.stdout;
     ensure!(text.contains("ok  the agent is running: host h1 of cluster lab"), "{text}");
@@ -88,11 +89,11 @@ fn a_healthy_cluster_is_healthy_and_a_dead_host_is_not() -> Result<()> {
     Ok(())
 }
 
-/// Operators ask the doctor only after something has gone wrong.
+/// Operators run the doctor only after something has gone wrong, so the agent must warn on its own.
 #[test]
 #[ignore = "needs root"]
-fn an_agent_says_by_itself_what_takes_its_clients() -> Result<()> {
-    // A program must be started, and its reports must arrive, within a lease.
+fn agent_warns_about_conflicts_without_doctor() -> Result<()> {
+    // The lease must be long enough for a process to start and for its reports to arrive.
     let mut plan = Plan::hosts(2).lease("10s");
     plan.definition.more = SERVICES.into();
     let lab = Lab::build(&plan)?;
@@ -100,7 +101,7 @@ fn an_agent_says_by_itself_what_takes_its_clients() -> Result<()> {
     let closed = "table inet mine { chain in { type filter hook input priority 0; udp dport 53 drop; }; }";
     host.run("nft", &[closed])?;
     lab.start_agents()?;
-    // Before the agents have started, they would refuse this.
+    // Wait until the agents are running, because they would refuse to start with the VIP on another interface.
     lab.wait_settled()?;
     host.ip(&format!("link add other type veth peer name there\naddr add {}/32 dev other", addr::VIP4))?;
     lab.wait_until("the agent to say it", 3 * PATIENCE, || {
@@ -119,7 +120,7 @@ fn an_agent_says_by_itself_what_takes_its_clients() -> Result<()> {
     })?;
     finds(examine(lab.host(1), &[])?, &["already configured on interface other"])?;
 
-    // A continuing agent does not end because of it: its connections would break.
+    // A restarting agent must not exit because of this problem, since that would break its connections.
     let restarted = lab.host(1).onemac(&["restart"])?;
     ensure!(
         restarted.code == 0 && restarted.stdout.contains("without interrupting traffic"),
@@ -133,7 +134,7 @@ fn an_agent_says_by_itself_what_takes_its_clients() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn timeouts_of_conntrack_that_break_quiet_clients_in_moves_are_named() -> Result<()> {
+fn warns_about_short_conntrack_timeouts() -> Result<()> {
     let mut plan = Plan::hosts(2);
     plan.definition.more =
         format!("{SERVICES}  - {{ name: vpn, ports: [1194], protocols: [udp], track: sessions }}\n");
@@ -152,42 +153,42 @@ fn timeouts_of_conntrack_that_break_quiet_clients_in_moves_are_named() -> Result
 
 #[test]
 #[ignore = "needs root"]
-fn what_would_go_wrong_is_said_before_the_first_start() -> Result<()> {
+fn doctor_finds_problems_before_first_start() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3))?;
     let [first, second, third] = [1, 2, 3].map(|number| lab.host(number));
     let vip = addr::VIP4;
 
-    // The wrong host, and a port that is in use.
+    // The wrong host name is given, and then the gossip port is in use.
     let file = first.definition_path().display().to_string();
     finds(examine(first, &[&file, "--host", "h2"])?, &["does not have the address", "--host"])?;
     let taken = first.netns().within(|| Ok(UdpSocket::bind((first.v4(), 7946))?))?;
     finds(before_start(first)?, &["cannot listen for gossip", "ss -ulpn"])?;
     drop(taken);
 
-    // A secret that every user can read, and a shared address on another device.
+    // The secret is world-readable, and the VIP is assigned to another interface.
     let secret = std::fs::read_to_string(first.dir().join("secret.key"))?;
     second.write_secret(secret.trim(), 0o644)?;
     second.netns().ip(&format!("addr add {vip}/32 dev eth0"))?;
     let found = before_start(second)?;
     finds(found.clone(), &["secret", "chmod 600"])?;
     finds(found, &["VIP", "ip addr del"])?;
-    // Another host notices that address on the wire.
+    // Another host detects that the address is in use on the network.
     finds(before_start(third)?, &["already used by", &second.mac()])?;
     second.netns().ip(&format!("addr del {vip}/32 dev eth0"))?;
 
-    // A reverse-path check that drops clients.
+    // Reverse-path filtering would drop client packets.
     third.netns().sysctl(&[("net.ipv4.conf.eth0.rp_filter", "1"), ("net.ipv4.conf.all.rp_filter", "1")])?;
     third.netns().ip("link add uplink type veth peer name far\nlink set uplink up\nlink set far up\n\
                       addr add 203.0.113.9/24 dev uplink\nroute replace default via 203.0.113.1 dev uplink")?;
     finds(before_start(third)?, &["reverse path", "rp_filter=2"])?;
 
-    // A device that does not exist.
+    // The configured interface does not exist.
     let mut other = lab.definition().clone();
     other.hosts[2].interface = "eth9".into();
     third.write_definition(&other)?;
     finds(before_start(third)?, &["eth9", "interface"])?;
 
-    // An unreadable definition is wrong usage.
+    // A config file that cannot be parsed is a usage error.
     std::fs::write(third.definition_path(), "cluster: [")?;
     let ended = third.onemac(&["doctor", &third.definition_path().display().to_string()])?;
     ensure!(ended.code == 2, "{ended:?}");

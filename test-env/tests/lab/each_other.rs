@@ -1,5 +1,5 @@
-//! Directors that are each other's real servers by `direct`: requests that one forwards are served by the other and not forwarded
-//! again, also while slices move and hosts relay to each other.
+//! Tests directors that are each other's real servers with the `direct` method. A request that one forwards is served
+//! by the other and never forwarded again, even while slices move and the hosts relay packets to each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -10,10 +10,10 @@ use onemac_test_env::{Capture, Lab, Plan, addr, client_v4, fetch_tcp, frames};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const PORT: u16 = 5300;
-/// First bytes of a host's second MAC address.
+/// Prefix of a host's secondary MAC address.
 const SECOND: [u8; 2] = [0x0a, 0xbf];
 
-/// Returns how many clients each host serves; each client asks once.
+/// Sends one request from each client and returns how many clients each host serves.
 fn served(lab: &Lab, count: u16) -> Result<BTreeMap<String, usize>> {
     let mut served = BTreeMap::new();
     for client in client_v4(count) {
@@ -39,7 +39,7 @@ fn wait_healthy(lab: &Lab, host: usize, healthy: usize) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn what_a_director_sends_another_is_forwarded_once() -> Result<()> {
+fn packets_between_directors_are_forwarded_once() -> Result<()> {
     let mut plan = Plan::hosts(2).lease("2s");
     let servers = "{ address: 192.0.2.11 }, { address: 192.0.2.12 }";
     plan.definition.more = format!(
@@ -60,7 +60,7 @@ fn what_a_director_sends_another_is_forwarded_once() -> Result<()> {
     let first = served(&lab, 40)?;
     ensure!(names(&first) == ["h1", "h2"], "{first:?}");
     for command in ["drain", "resume"] {
-        // Slices are relayed to their new owner meanwhile.
+        // While the command runs, packets for moving slices are relayed to their new owner.
         let done = std::thread::scope(|scope| {
             let operator = scope.spawn(|| lab.host(1).onemac(&[command]));
             let asked = served(&lab, 40)?;
@@ -76,7 +76,7 @@ fn what_a_director_sends_another_is_forwarded_once() -> Result<()> {
         let mut count = 0;
         for frame in tap.stop()?.into_iter().filter(|frame| frame.outgoing) {
             let forwarded = frames::ends(&frame.data).is_some_and(|(from, _)| from.starts_with(&SECOND));
-            // A forwarded packet stays unchanged on its way, and no two packets are equal.
+            // Forwarding does not modify a packet, and no two original packets are identical.
             if forwarded && frames::tcp(&frame.data).is_some() {
                 count += 1;
                 let packet = frame.data[14..].to_vec();

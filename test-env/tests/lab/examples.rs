@@ -1,4 +1,4 @@
-//! The examples of services other than DNS: their `services` on the hosts of a lab, with Debian's own servers.
+//! Runs the `services` section of each non-DNS example on lab hosts, using Debian's server packages.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Builds a lab with the services of an example; its hosts have names such as `web1`.
+/// Builds a lab with the services from an example file, in which the hosts have names such as `web1`.
 fn lab(file: &str, hosts: u8, name: &str) -> Result<Lab> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").join(file);
     let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
@@ -28,7 +28,7 @@ fn lab(file: &str, hosts: u8, name: &str) -> Result<Lab> {
     Lab::build(&plan)
 }
 
-/// Starts a program of Debian, see [`in_place`].
+/// Starts a program from a Debian package. See [`in_place`].
 fn start(
     netns: &Netns,
     dir: &Path,
@@ -45,7 +45,7 @@ fn start(
     Process::start(command, what, &dir.join("log"), false)
 }
 
-/// Returns some clients, each with the shared address of its family.
+/// Returns client addresses, each paired with the VIP of its address family.
 fn clients(count: u16) -> Vec<(IpAddr, IpAddr)> {
     let four = client_v4(count).into_iter().map(|client| (client, addr::VIP4.into()));
     four.chain(client_v6(count).into_iter().map(|client| (client, addr::VIP6.into()))).collect()
@@ -57,7 +57,7 @@ fn owner(lab: &Lab, client: IpAddr, service: &str) -> Result<String> {
     told["owner"].as_str().map(str::to_owned).context("nobody")
 }
 
-/// Puts an address into the form of a URL.
+/// Formats an address for use in a URL.
 fn quoted(address: IpAddr) -> String {
     if address.is_ipv4() { address.to_string() } else { format!("[{address}]") }
 }
@@ -90,7 +90,7 @@ fn start_nginx(host: &Host, certificate: &str, key: &str) -> Result<Process> {
     start(host.netns(), host.dir(), "nginx", &places, &files, "nginx -c /etc/nginx/lab.conf -g 'daemon off;'")
 }
 
-/// Accepts mail for example.org and discards it, without any DNS query.
+/// Postfix configuration that accepts mail for example.org and discards it, without making any DNS queries.
 const POSTFIX: &str = "compatibility_level = 3.6
 maillog_file = /dev/stdout
 myhostname = NAME.example.org
@@ -112,7 +112,7 @@ fn start_postfix(host: &Host) -> Result<Process> {
 
 #[test]
 #[ignore = "needs root"]
-fn web_and_mail() -> Result<()> {
+fn web_and_mail_example_works() -> Result<()> {
     let lab = lab("web-and-mail.yaml", 3, "web")?;
     let (key, certificate) = (lab.dir().join("tls.key"), lab.dir().join("tls.pem"));
     let (key_file, certificate_file) = (key.display().to_string(), certificate.display().to_string());
@@ -154,7 +154,7 @@ fn web_and_mail() -> Result<()> {
         *served.entry(web).or_default() += 1;
         *served.entry(format!("{} mail", owner(&lab, client, "mail")?)).or_default() += 1;
     }
-    // Each Postfix's own log shows the mail that it has accepted.
+    // Each Postfix instance logs the mail that it has accepted.
     for host in lab.hosts() {
         let sent = served.get(&format!("{} mail", host.name())).copied().unwrap_or_default();
         let log = host.dir().join("postfix/log");
@@ -177,11 +177,11 @@ action(type=\"omfile\" file=\"/var/log/messages/all\")
 
 #[test]
 #[ignore = "needs root"]
-fn logs_by_udp() -> Result<()> {
+fn udp_syslog_example_works() -> Result<()> {
     let lab = lab("udp.yaml", 3, "log")?;
     let mut servers = Vec::new();
     for host in lab.hosts() {
-        // A directory inside /var/log, which itself may be missing here.
+        // Create the log directory inside /var/log, which may not exist on the test machine.
         let script = "mkdir /var/log/messages; rsyslogd -n -i NONE -f /etc/rsyslog.d/lab.conf";
         let files = [("/etc/rsyslog.d/lab.conf", RSYSLOG)];
         servers.push(start(
@@ -205,7 +205,7 @@ fn logs_by_udp() -> Result<()> {
             expected.entry(owner(&lab, client, "syslog")?).or_default().push(text);
         }
     }
-    // Two sockets, one for each family: messages through one may overtake those through the other.
+    // There is one socket per address family, so messages may be reordered between the two.
     expected.values_mut().for_each(|texts| texts.sort());
     ensure!(expected.len() == 3, "some host has no client: {expected:?}");
     for host in lab.hosts() {
@@ -222,7 +222,7 @@ fn logs_by_udp() -> Result<()> {
     Ok(())
 }
 
-/// Starts a tunnel of userland WireGuard, which needs no module of the kernel.
+/// Starts a tunnel with userspace WireGuard, which needs no kernel module.
 fn start_tunnel(netns: &Netns, dir: &Path, configuration: &str, addresses: &[&str]) -> Result<Process> {
     let addresses: String =
         addresses.iter().map(|address| format!("ip addr add {address} dev wg0\n")).collect();
@@ -241,7 +241,7 @@ fn start_tunnel(netns: &Netns, dir: &Path, configuration: &str, addresses: &[&st
 
 #[test]
 #[ignore = "needs root"]
-fn wireguard_with_a_stand_in() -> Result<()> {
+fn wireguard_example_fails_over_to_standby() -> Result<()> {
     let lab = lab("wireguard.yaml", 2, "vpn")?;
     let key = || -> Result<(String, String)> {
         let private = run("wg", &["genkey"])?;
@@ -261,7 +261,7 @@ fn wireguard_with_a_stand_in() -> Result<()> {
     );
     let mut tunnels = Vec::new();
     for (host, which) in lab.hosts().iter().zip(["10.9.0.11/32", "10.9.0.12/32"]) {
-        // The tunnel's address, and one that identifies the host.
+        // Each host gets the shared tunnel address and a second address that identifies it.
         tunnels.push(start_tunnel(host.netns(), host.dir(), &server, &["10.9.0.1/24", which])?);
     }
     lab.start_agents()?;

@@ -1,4 +1,4 @@
-//! The host's routing policy stays as it is, and the agent works with any.
+//! Tests that the agent works with any routing policy and leaves it unchanged.
 
 use anyhow::{Result, ensure};
 use onemac_test_env::{Host, Lab, Snapshot, addr, client_v4, fetch_tcp, warns_of};
@@ -19,7 +19,7 @@ fn ensure_reachable(lab: &Lab, host: &Host) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn rule_without_priority_lands_where_it_would_without_onemac() -> Result<()> {
+fn default_rule_priority_is_unaffected() -> Result<()> {
     let lab = Lab::build(&pair(""))?;
     let (host, reference) = (lab.host(1), lab.host(2));
     source_routing(reference)?;
@@ -52,7 +52,7 @@ fn wg_quick_with_a_default_route_starts_after_the_agent() -> Result<()> {
     wait_clean(&lab)
 }
 
-/// VRF guides move the `local` rule behind that of the VRFs.
+/// VRF setup guides move the `local` rule after the VRF rules.
 #[test]
 #[ignore = "needs root"]
 fn local_rule_may_be_moved() -> Result<()> {
@@ -69,10 +69,11 @@ fn local_rule_may_be_moved() -> Result<()> {
     wait_clean(&lab)
 }
 
-/// Recreates what a killed agent of 0.2.0 leaves after a restart: its rules and routes, and a rule of the host's before `local`.
+/// Recreates the state that a restarted and then killed 0.2.0 agent leaves behind: its rules and routes, and one of the
+/// host's own rules ahead of `local`.
 #[test]
 #[ignore = "needs root"]
-fn routing_policy_of_release_0_2_0_is_undone() -> Result<()> {
+fn cleans_up_routing_policy_of_release_0_2_0() -> Result<()> {
     let lab = Lab::build(&pair(CHECKED))?;
     let host = lab.host(1);
     source_routing(host)?;
@@ -124,7 +125,7 @@ fn strict_rp_filter_is_reported_only_if_it_drops_clients() -> Result<()> {
     ensure_drain_is_harmless(&lab)?;
     wait_clean(&lab)?;
 
-    // Without the rule the main table applies. The route to the clients is still right, so nothing is lost.
+    // Without the rule, the main table applies. It still has the correct route to the clients, so no packets are lost.
     host.netns().ip(&format!(
         "route add 198.18.0.0/22 via {}\nroute flush table 100\nrule del lookup 100",
         addr::ROUTER4
@@ -136,7 +137,7 @@ fn strict_rp_filter_is_reported_only_if_it_drops_clients() -> Result<()> {
     lab.wait_until("the warning", PATIENCE, || Ok(warns_of(&host.status()?, "rp_filter"))).map(drop)
 }
 
-/// A VIP is a local address, so a reply from another host fails any strict check of its source.
+/// A VIP is a local address, so a reply from another host fails any strict source address check.
 #[test]
 #[ignore = "needs root"]
 fn local_clients_get_replies_behind_a_reverse_path_rule() -> Result<()> {

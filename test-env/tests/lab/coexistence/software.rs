@@ -1,4 +1,4 @@
-//! Other software for the hosts of a lab.
+//! Helpers that run third-party software on lab hosts.
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::{Host, Lab, Netns, OwnFiles, Process, addr};
@@ -7,10 +7,11 @@ use super::support::{PATIENCE, shell};
 
 /// The port that [`podman`] publishes.
 pub const PUBLISHED: u16 = 9100;
-/// An address that only the tunnel of [`wg_quick`] leads to.
+/// An address that is reachable only through the [`wg_quick`] tunnel.
 pub const BEHIND_TUNNEL: &str = "10.200.0.1";
 
-/// Runs a script with a `/run` of its own and waits for its end. Its daemons live until the result is dropped.
+/// Runs a script with a private `/run` and waits for it to finish. Any daemons it starts keep running until the result
+/// is dropped.
 pub fn run_isolated(lab: &Lab, netns: &Netns, name: &str, script: &str) -> Result<Process> {
     let file = |ending: &str| lab.dir().join(format!("{}-{name}.{ending}", netns.name()));
     let script =
@@ -29,7 +30,8 @@ fn key_pair(netns: &Netns) -> Result<(String, String)> {
     Ok((private.into(), public.into()))
 }
 
-/// Starts wg-quick with a default route on these hosts, and their peer on the neighbour. The clients keep their route.
+/// Starts wg-quick with a default route on the given hosts, and their peer on the neighbour machine. Routes to the
+/// clients stay outside the tunnel.
 pub fn wg_quick(lab: &Lab, hosts: &[Host]) -> Result<Vec<Process>> {
     let up = |netns: &Netns, config: String| {
         let script =
@@ -58,7 +60,7 @@ pub fn wg_quick(lab: &Lab, hosts: &[Host]) -> Result<Vec<Process>> {
     Ok(processes)
 }
 
-/// Starts a Podman container that publishes [`PUBLISHED`] and speaks like a `Server`, as far as the greeting.
+/// Starts a Podman container that publishes [`PUBLISHED`] and sends the same greeting as a `Server`.
 pub fn podman(lab: &Lab, host: &Host) -> Result<Process> {
     let server = format!(
         "import socket\nserver = socket.create_server(('', {PUBLISHED}))\n\
@@ -77,7 +79,8 @@ pub fn podman(lab: &Lab, host: &Host) -> Result<Process> {
     run_isolated(lab, host.netns(), "podman", &script)
 }
 
-/// Enables ufw with Debian's files, and opens these ports, that of gossip, and the one that the container publishes.
+/// Enables ufw with Debian's default files, and opens the given ports, the gossip port and the container's published
+/// port.
 pub fn ufw(host: &Host, ports: &[u16]) -> Result<()> {
     let files = OwnFiles::new(host, &["/etc/ufw", "/etc/default", "/run"])?;
     files.copy(&["/etc/default/ufw"], "/etc/default")?;
@@ -93,7 +96,7 @@ pub fn ufw(host: &Host, ports: &[u16]) -> Result<()> {
     files.run("ufw", &["--force", "enable"]).map(drop)
 }
 
-/// Rules in the manner of kube-proxy: masquerading by the mark bit 0x4000, and no forwarding of invalid packets.
+/// Rules similar to kube-proxy's. They masquerade packets with mark bit 0x4000 and do not forward invalid packets.
 pub const KUBE_PROXY: &str = "table inet kube {
     chain postrouting { type nat hook postrouting priority srcnat;
         meta mark & 0x4000 != 0 meta mark set meta mark ^ 0x4000 masquerade fully-random; }
@@ -106,13 +109,13 @@ pub const LAN_MASQUERADE: &str = "table ip lan {
         ip saddr 192.0.2.0/24 ip daddr 192.0.2.53 masquerade fully-random; ip saddr 192.0.2.0/24 masquerade; }
 }";
 
-/// Restores the mark of a connection, as routers with several uplinks do.
+/// Restores the connection mark, as routers with several uplinks do.
 pub const CONNMARK_RESTORE: &str = "table inet marks {
     chain early { type route hook output priority -160; meta mark set ct mark; }
     chain late { type route hook output priority -140; meta mark set ct mark; }
 }";
 
-/// Source-based routing as guides describe it: the rules have no priority.
+/// Sets up source-based routing the way most guides describe it, without explicit rule priorities.
 pub fn source_routing(host: &Host) -> Result<()> {
     let script = format!(
         "ip route add 192.0.2.0/24 dev eth0 table 100

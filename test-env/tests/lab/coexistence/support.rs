@@ -1,4 +1,4 @@
-//! Clients and assertions that the tests of this module share.
+//! Clients and assertions shared by the tests in this module.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,7 +12,7 @@ pub const PATIENCE: Duration = Duration::from_secs(40);
 pub const PORT: u16 = 9000;
 pub const VIPS: [IpAddr; 2] = [IpAddr::V4(addr::VIP4), IpAddr::V6(addr::VIP6)];
 
-/// Two hosts with these services, in YAML flow style.
+/// Returns a plan for two hosts with the given services, written in YAML flow style.
 pub fn pair(services: &str) -> Plan {
     let mut plan = Plan::hosts(2).lease("3s");
     if !services.is_empty() {
@@ -33,14 +33,14 @@ pub fn shell(netns: &Netns, script: &str) -> Result<String> {
     netns.run("sh", &["-ec", script])
 }
 
-/// Runs a command of onemac that must succeed.
+/// Runs a onemac subcommand and fails if it does not succeed.
 pub fn command(host: &Host, name: &str) -> Result<()> {
     let ended = host.onemac(&[name])?;
     ensure!(ended.code == 0, "onemac {name} on {}: {ended:?}", host.name());
     Ok(())
 }
 
-/// Waits until `status` has no warning and `doctor` no fault on any host.
+/// Waits until `status` shows no warnings and `doctor` finds no faults on any host.
 pub fn wait_clean(lab: &Lab) -> Result<()> {
     let is_clean = |host: &Host| {
         let status = host.status()?;
@@ -51,17 +51,17 @@ pub fn wait_clean(lab: &Lab) -> Result<()> {
         .map(drop)
 }
 
-/// The unspecified address, with which the kernel chooses the source for `vip`.
+/// Returns the unspecified address in the family of `vip`, which lets the kernel choose the source address.
 pub fn any_source(vip: IpAddr) -> IpAddr {
     if vip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
 }
 
-/// Waits until programs on `host` are served by `server`, over TCP and UDP and at both VIPs.
+/// Waits until local clients on `host` are served by `server`, over TCP and UDP and at both VIPs.
 pub fn wait_local_clients_get(lab: &Lab, host: &Host, server: &str) -> Result<()> {
     let what = format!("{server} to serve the programs on {}", host.name());
     lab.wait_until(&what, PATIENCE, || {
         for vip in VIPS {
-            // The datagram is fragmented on its way to another host.
+            // The datagram is large enough to be fragmented when it is sent to another host.
             let (by, _) =
                 ask_udp(host.netns(), any_source(vip), (vip, PORT).into(), 3000, Duration::from_secs(2))?;
             ensure!(by == server, "{by} replies at {vip}");
@@ -99,7 +99,7 @@ impl Connection {
     }
 }
 
-/// Opens connections from 20 clients of each IP version, and checks that every host has some.
+/// Opens connections from 20 clients of each IP version, and checks that every host gets some of them.
 pub fn connect_clients(lab: &Lab) -> Result<Vec<Connection>> {
     let open = |client: IpAddr| {
         Connection::open(lab.clients(), client, (VIPS[usize::from(client.is_ipv6())], PORT).into())
@@ -114,7 +114,7 @@ pub fn ensure_alive(connections: &mut [Connection]) -> Result<()> {
     connections.iter_mut().try_for_each(|connection| connection.transfer(3000))
 }
 
-/// Checks that connections survive a drain of h1 and its return, and that h2 serves h1's programs meanwhile.
+/// Checks that connections survive draining and resuming h1, and that h2 serves h1's local clients in between.
 pub fn ensure_drain_is_harmless(lab: &Lab) -> Result<()> {
     let mut connections = connect_clients(lab)?;
     command(lab.host(1), "drain")?;
