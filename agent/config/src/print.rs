@@ -1,5 +1,5 @@
-//! The definition printed canonically: every value, defaults and derived ones included, in the order
-//! of the documentation.
+//! Prints a config in canonical form, including default and derived values, with keys in the same order as in the
+//! documentation.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -14,8 +14,9 @@ use crate::model::{
 use crate::read::{dotted, print_range};
 
 impl Definition {
-    /// Prints the definition as YAML that [`crate::parse`] reads back to an equal value. Two files that mean the same print the
-    /// same. Hosts compare this text, also with hosts of older versions: newer keys are left out if they have their default.
+    /// Formats the config as YAML that round-trips through [`crate::parse`]. Equivalent files produce identical output.
+    /// Hosts compare this text with each other, even across versions, so newer keys are omitted when they have their
+    /// default value.
     #[must_use]
     pub fn to_yaml(&self) -> String {
         let mut out = Out::default();
@@ -62,7 +63,7 @@ impl Definition {
     }
 }
 
-/// Prints services as in the list `services`. `affinity` is the definition's.
+/// Formats services as entries of the `services` list. `affinity` is the cluster-wide setting.
 #[must_use]
 pub fn services_to_yaml(services: &[Service], affinity: Affinity) -> String {
     let mut out = Out::default();
@@ -77,7 +78,7 @@ struct Out(String);
 
 impl Out {
     fn line(&mut self, indent: usize, key: &str, value: impl std::fmt::Display) {
-        // Writing to a String does not fail.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(self.0, "{:indent$}{key}: {value}", "");
     }
 
@@ -91,7 +92,7 @@ impl Out {
         let _ = writeln!(self.0, "{:indent$}{key}:", "");
     }
 
-    /// The first line of a list's entry.
+    /// Writes the first line of a list entry.
     fn entry(&mut self, indent: usize, key: &str, value: &str) {
         let _ = writeln!(self.0, "{:indent$}- {key}: {value}", "");
     }
@@ -135,7 +136,7 @@ impl Out {
         }
     }
 
-    /// Prints the hosts that serve a service, and the distribution of clients.
+    /// Writes the keys that control which hosts serve a service and how clients are distributed among them.
     fn shared_by(&mut self, service: &Service, affinity: Affinity) {
         self.line(4, "mode", service.mode);
         if !service.hosts.is_empty() {
@@ -271,7 +272,7 @@ fn kind(out: &mut Flow, kind: &CheckKind) {
     }
 }
 
-/// Prints a single status without a list, as older versions do.
+/// Formats the expected status codes. A single entry is not wrapped in a list, to match older versions.
 fn statuses(statuses: &[RangeInclusive<u16>]) -> Option<String> {
     let one = |range: &RangeInclusive<u16>| match (range.start(), range.end()) {
         (first, last) if first == last => first.to_string(),
@@ -284,7 +285,7 @@ fn statuses(statuses: &[RangeInclusive<u16>]) -> Option<String> {
     }
 }
 
-/// A mapping on one line.
+/// Builds a single-line (flow style) YAML mapping.
 #[derive(Default)]
 struct Flow(String);
 
@@ -381,7 +382,7 @@ fn address(address: IpAddr) -> String {
     if address.is_ipv6() { format!("\"{address}\"") } else { address.to_string() }
 }
 
-/// A text, in quotes unless every YAML reader takes the unquoted text for the same.
+/// Formats a string, quoting it unless every YAML parser would read the unquoted form as the same string.
 fn text(text: &str) -> String {
     const RESERVED: [&str; 9] = ["null", "true", "false", "yes", "no", "on", "off", "y", "n"];
     let starts = |c: char| c.is_ascii_alphabetic() || c == '/';
@@ -392,8 +393,8 @@ fn text(text: &str) -> String {
     if plain { text.to_owned() } else { quoted(text) }
 }
 
-/// A double-quoted text. Validated texts hold no control characters; all characters beyond ASCII are escaped, since YAML does not
-/// allow some of them.
+/// Formats a double-quoted string. Validated strings contain no control characters. All non-ASCII characters are
+/// escaped, because YAML does not allow some of them.
 fn quoted(text: &str) -> String {
     let mut out = String::from("\"");
     for c in text.chars() {

@@ -1,9 +1,9 @@
-//! Problems: collected while reading, then printed.
+//! Collects config errors during parsing and formats them for display.
 
 use std::fmt;
 
-/// Position in the file: line and column (both from 1, columns in characters) and the number of characters on that line; 0 for
-/// the file as a whole.
+/// A position in the file. The line and column are 1-based, and columns count characters. The width is the number of
+/// characters spanned on that line, or 0 if the position refers to the whole file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Pos {
     pub(crate) line: usize,
@@ -12,38 +12,38 @@ pub(crate) struct Pos {
 }
 
 impl Pos {
-    /// The file as a whole: its beginning, without a line to show.
+    /// Refers to the whole file. It points to the start and shows no excerpt.
     pub(crate) const FILE: Self = Self { line: 1, column: 1, width: 0 };
 }
 
-/// One error in a definition.
+/// A single error in a config file.
 ///
-/// `Display` prints the sentence `FILE:LINE:COL: what; expected …; hint` and under it the line of the
-/// file with a mark, so that a message that reached a log says everything by itself.
+/// `Display` prints `FILE:LINE:COL: what; expected …; hint`, followed by the offending line with a marker, so that the
+/// message is self-contained when it appears in a log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Problem {
     /// The file's name as given to [`crate::parse`].
     pub file: String,
-    /// Line, from 1.
+    /// The 1-based line number.
     pub line: usize,
-    /// Column in characters, from 1.
+    /// The 1-based column, counted in characters.
     pub column: usize,
     /// Description of the error.
     pub what: String,
-    /// The value or key that would be right.
+    /// Description of the expected value or key.
     pub expected: Option<String>,
-    /// Advice; mostly "did you mean …?".
+    /// A suggested fix, usually "did you mean …?".
     pub hint: Option<String>,
-    /// The line of the file and the mark under it.
+    /// The offending line, with a marker below it.
     excerpt: String,
 }
 
-/// Every problem of one definition, in the order of the file; never empty.
+/// All errors in a config, in file order. The list is never empty.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Problems(Vec<Problem>);
 
 impl Problems {
-    /// The problems in the order of the file.
+    /// Iterates over the problems in file order.
     pub fn iter(&self) -> std::slice::Iter<'_, Problem> {
         self.0.iter()
     }
@@ -66,7 +66,7 @@ impl<'a> IntoIterator for &'a Problems {
 }
 
 impl Problem {
-    /// The sentence alone, without the line of the file under it.
+    /// Returns the one-line message without the source excerpt.
     #[must_use]
     pub fn sentence(&self) -> String {
         let mut text = format!("{}:{}:{}: {}", self.file, self.line, self.column, self.what);
@@ -104,7 +104,7 @@ impl fmt::Display for Problems {
 impl std::error::Error for Problem {}
 impl std::error::Error for Problems {}
 
-/// A problem without the file's name and excerpt.
+/// A problem that does not have a file name or excerpt yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Draft {
     at: Pos,
@@ -134,14 +134,14 @@ impl Draft {
 pub(crate) struct Sink(Vec<Draft>);
 
 impl Sink {
-    /// Records a problem; the caller adds the right value and the advice to the result.
+    /// Records a problem and returns it, so that the caller can add the expected value and a hint.
     pub(crate) fn report(&mut self, at: Pos, what: impl Into<String>) -> &mut Draft {
         let i = self.0.len();
         self.0.push(Draft { at, what: what.into(), expected: None, hint: None });
         &mut self.0[i]
     }
 
-    /// Whether a problem is reported at exactly this position.
+    /// Whether a problem has been reported at exactly this position.
     pub(crate) fn has(&self, at: Pos) -> bool {
         self.0.iter().any(|draft| draft.at == at)
     }
@@ -154,13 +154,13 @@ impl Sink {
         self.0.is_empty()
     }
 
-    /// The problems in the order of the file. A problem that an alias repeats is listed once.
+    /// Returns the problems in file order. A problem that is repeated through a YAML alias is listed only once.
     pub(crate) fn into_problems(self, file: &str, text: &str) -> Problems {
         let mut drafts = self.0;
         drafts.sort_by_key(|draft| (draft.at.line, draft.at.column));
         drafts.dedup();
         if drafts.is_empty() {
-            // Reached only if a reader gave up without a reason: report that instead of accepting.
+            // This only happens if a reader failed without reporting why. Report that rather than accept the config.
             drafts.push(Draft {
                 at: Pos::FILE,
                 what: "the configuration could not be parsed for an unknown reason".to_owned(),
@@ -182,11 +182,11 @@ impl Sink {
     }
 }
 
-/// Characters of a line that an excerpt shows.
+/// Maximum number of characters of a line to show in an excerpt.
 const EXCERPT_WIDTH: usize = 96;
 
-/// The line of the file with a mark under the position; empty for a line without text. Long lines are cut around the position;
-/// control characters never reach a terminal.
+/// Renders the source line with a marker under the position, or an empty string if the line is blank. Long lines are
+/// truncated around the position, and control characters are replaced so that they never reach a terminal.
 fn excerpt(lines: &[&str], at: Pos) -> String {
     let line = lines.get(at.line.saturating_sub(1)).filter(|line| at.width > 0 && !line.trim().is_empty());
     let Some(line) = line else { return String::new() };
@@ -208,12 +208,12 @@ fn excerpt(lines: &[&str], at: Pos) -> String {
     format!("\n  {number} | {}\n  {margin} | {}{mark}", shown.trim_end(), " ".repeat(before))
 }
 
-/// Characters that change how a terminal shows other characters.
+/// Whether the character affects how a terminal displays other characters.
 fn is_format(c: char) -> bool {
     matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
 }
 
-/// A value for messages: in backticks, cut, without characters that control a terminal.
+/// Formats a value for an error message: truncated, in backticks, and with terminal control characters escaped.
 pub(crate) fn shown(text: &str) -> String {
     const MOST: usize = 64;
     let mut short = String::new();
@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_can_not_speak_to_the_terminal() {
+    fn terminal_control_characters_are_escaped() {
         assert_eq!(shown("a\u{1b}[31mb"), "`a\\u{1b}[31mb`");
         assert_eq!(shown(&"x".repeat(70)), format!("`{}…`", "x".repeat(64)));
         let line = format!("{}\u{1b}[31m{}", "a".repeat(100), "b".repeat(100));
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn problems_come_in_the_order_of_the_file_and_once() {
+    fn problems_are_sorted_and_deduplicated() {
         let mut sink = Sink::default();
         let at = |line, column| Pos { line, column, width: 1 };
         sink.report(at(2, 1), "third");

@@ -1,13 +1,13 @@
-//! Commands: a program and its arguments, run without a shell.
+//! Parses commands, which consist of an executable and its arguments and are run without a shell.
 
 use crate::problem::Sink;
 use crate::slot::Slot;
 use crate::tree::Value;
 
-/// Limit on the words of a command.
+/// Maximum number of words in a command.
 const MAX_WORDS: usize = 64;
 
-/// Reads a command. No `PATH` is searched: the same file must mean the same program on every host.
+/// Reads a command. `PATH` is not searched, because the same config must refer to the same binary on every host.
 pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<String>> {
     if let Value::Scalar { text, .. } = &slot.node.value
         && text.starts_with('/')
@@ -36,7 +36,7 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<String>> {
     (words.len() == entries.len()).then_some(words)
 }
 
-/// Whether the words can stand in a flow list without quotes.
+/// Whether the words can appear unquoted in a YAML flow sequence.
 fn plain(words: &[&str]) -> bool {
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/' | '=');
     words.iter().all(|word| word.chars().all(fits) && !word.starts_with('='))

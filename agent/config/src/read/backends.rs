@@ -1,4 +1,4 @@
-//! Director mode: the way to the real servers. `servers.rs` reads the servers themselves.
+//! Parses the forwarding settings of director mode. The real servers themselves are parsed in `servers.rs`.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -19,14 +19,14 @@ use crate::tree::Value;
 const PERSISTENCE_MIN: Duration = Duration::from_secs(1);
 const PERSISTENCE_MAX: Duration = Duration::from_secs(24 * 3600);
 const SLOW_START_MIN: Duration = Duration::from_secs(1);
-/// Description of the values of `flags`.
+/// Description of the valid values for `flags`.
 const FLAGS: &str =
     "one of `ops`, `sh-fallback`, `sh-port`, `mh-fallback`, `mh-port`, `flag-1`, `flag-2`, `flag-3`";
-/// Sum of the greatest weights of as many servers as there may be.
+/// Maximum total weight: the maximum number of servers times the maximum weight of each.
 const WEIGHT_MAX: u32 = MAX_SERVERS as u32 * u16::MAX as u32;
 const SLOW_START_MAX: Duration = Duration::from_secs(3600);
 
-/// Reads `backends`. `marks` holds the lines of the firewall marks of earlier services.
+/// Reads `backends`. `marks` maps the firewall marks of earlier services to their line numbers.
 pub(super) fn read(
     slot: &Slot<'_>,
     context: &Context<'_>,
@@ -63,7 +63,7 @@ pub(super) fn read(
     let inhibit = optional(fields.get("inhibit_on_failure"), true, |slot| slot.boolean(sink));
     let problems = sink.len();
     let servers = fields.get("servers").map(|slot| servers::read(slot, context, sink)).unwrap_or_default();
-    // If servers have problems, their final number is unknown.
+    // If any server is invalid, the final number of servers is unknown.
     let known = (problems == sink.len()).then_some(servers.as_slice());
     let quorum = optional(fields.get("quorum"), Quorum::Servers(1), |slot| quorum(slot, known, sink));
     let check = optional(fields.get("check"), None, |slot| check::read(slot, Whose::Servers, sink).map(Some));
@@ -145,7 +145,8 @@ fn flags(slot: &Slot<'_>, scheduler: Option<Scheduler>, sink: &mut Sink) -> Opti
     (flags.len() == entries.len()).then_some(flags)
 }
 
-/// The flags of `sh` and `mh` are the same bits with the same meaning, so each has the names of both.
+/// Whether a flag applies to the scheduler. The `sh` and `mh` flags are the same bits with the same meaning, so both
+/// schedulers accept both names.
 fn fits(flag: Flag, scheduler: Scheduler) -> bool {
     match flag {
         Flag::ShFallback | Flag::ShPort | Flag::MhFallback | Flag::MhPort => {
@@ -185,13 +186,13 @@ fn netmask(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Ne
     Some(mask)
 }
 
-/// Length of a mask's prefix, if the mask is one of at least 1 bit.
+/// Returns the prefix length of a netmask, or `None` if the mask is zero or not contiguous.
 pub(super) fn prefix_length(mask: Ipv4Addr) -> Option<u8> {
     let ones = mask.to_bits().leading_ones();
     (ones + mask.to_bits().trailing_zeros() == 32 && ones > 0).then(|| u8::try_from(ones).ok()).flatten()
 }
 
-/// The IPv4 mask of this prefix length.
+/// Returns the IPv4 netmask for a prefix length.
 pub(crate) fn dotted(length: u8) -> Ipv4Addr {
     Ipv4Addr::from_bits(u32::MAX.checked_shl(32 - u32::from(length.min(32))).unwrap_or(0))
 }
@@ -247,7 +248,7 @@ fn test_client(
     None
 }
 
-/// Reads `quorum`. `servers` is `None` if they have problems of their own.
+/// Reads `quorum`. `servers` is `None` if the server list had errors.
 fn quorum(slot: &Slot<'_>, servers: Option<&[Server]>, sink: &mut Sink) -> Option<Quorum> {
     if matches!(slot.node.value, Value::Mapping(_)) {
         return by_weight(slot, sink);

@@ -1,4 +1,4 @@
-//! Services that follow another one, and the settings that they take from it.
+//! Parses `follows`, which makes a service inherit settings from another service.
 
 use std::collections::HashMap;
 
@@ -10,10 +10,10 @@ use crate::problem::Sink;
 use crate::read::name;
 use crate::slot::Slot;
 
-/// Keys that a service takes from the one that it follows.
+/// Keys that a service inherits from the service it follows.
 const OF_THE_OTHER: [&str; 4] = ["mode", "hosts", "preempt", "affinity"];
 
-/// Reads the name of the service that is followed.
+/// Reads the name of the followed service.
 pub(super) fn read(slot: &Slot<'_>, fields: &Fields<'_>, sink: &mut Sink) -> Option<String> {
     for slot in OF_THE_OTHER.iter().filter_map(|key| fields.get(key)) {
         slot.conflict(
@@ -25,7 +25,8 @@ pub(super) fn read(slot: &Slot<'_>, fields: &Fields<'_>, sink: &mut Sink) -> Opt
     name::label(slot, sink)
 }
 
-/// Copies the settings of the followed service to each of `followers`. `names` are those of all services, readable or not.
+/// Copies the settings of the followed service to each of `followers`. `names` contains all service names, including
+/// those of services that failed to parse.
 pub(super) fn resolve(
     services: &mut [Service],
     followers: &[(usize, Slot<'_>)],
@@ -39,7 +40,7 @@ pub(super) fn resolve(
         let leader =
             services.iter().find(|service| service.name == name).or((name == rest.name).then_some(&rest));
         let Some(leader) = leader else {
-            // A service that could not be read has its own problems.
+            // If the service exists but failed to parse, its errors have already been reported.
             if !names.contains_key(&name) {
                 let draft = slot.wrong(sink, format_args!("is `{name}`, but there is no such service"));
                 if let Some(right) =

@@ -1,4 +1,4 @@
-//! The cluster's members.
+//! Parses the list of cluster hosts.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -12,17 +12,17 @@ use crate::read::{name, optional};
 use crate::schema;
 use crate::slot::{At, Slot, looks_like_a_name};
 
-/// Port for suggestions; the definition itself has no default for it.
+/// The port used in suggestions. The config itself has no default port.
 const USUAL_PORT: u16 = 7946;
 
-/// The hosts, as the other parts of the definition need them.
+/// The parsed hosts, along with the data needed to validate other sections.
 #[derive(Default)]
 pub(super) struct Hosts {
-    /// Hosts without a problem.
+    /// The hosts that have no errors.
     pub(super) hosts: Vec<Host>,
-    /// All valid names, also of hosts with other problems.
+    /// All valid names, including those of hosts with other errors.
     pub(super) names: Vec<String>,
-    /// All valid gossip addresses, also of hosts with other problems.
+    /// All valid gossip addresses, including those of hosts with other errors.
     pub(super) gossip: Vec<At<SocketAddr>>,
     /// Number of entries in the list.
     pub(super) count: usize,
@@ -39,7 +39,7 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
         let Some(host) = Fields::open(entry, &schema::HOST, sink) else { continue };
         let name = host.get("name").and_then(|slot| {
             let name = name::host(slot, sink)?;
-            // Host names compare without regard to case (RFC 4343).
+            // Host names are case-insensitive (RFC 4343).
             match names.get(&name.to_ascii_lowercase()) {
                 None => {
                     names.insert(name.to_ascii_lowercase(), slot.at.line);
@@ -116,19 +116,20 @@ fn socket(slot: &Slot<'_>, sink: &mut Sink) -> Option<SocketAddr> {
     Some(socket)
 }
 
-/// `2001:db8::1:7946` is an address to a computer and an address with a port to its writer. Read as the latter only if the part
-/// before the last colon is an address by itself.
+/// Interprets text such as `2001:db8::1:7946` as an address and a port. It is a valid IPv6 address, but the user
+/// probably forgot the brackets. This only applies if the part before the last colon is itself a valid address.
 fn unbracketed(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.rsplit_once(':')?;
     let address: IpAddr = address.parse().ok()?;
     address.is_ipv6().then_some(SocketAddr::new(address, port.parse().ok()?))
 }
 
-/// Checks a gossip address against the others: one family, one address per host, and loopback for all or none.
+/// Validates a gossip address against the others. All must be in the same family, each host needs its own address, and
+/// either all or none may be loopback.
 fn fits_to_others(gossip: At<SocketAddr>, others: &[At<SocketAddr>], sink: &mut Sink) {
     let ip = gossip.value.ip();
     let loopback = ip.is_loopback();
-    // Several agents may share a loopback address, for a try on one machine.
+    // Several agents may share a loopback address, for testing on a single machine.
     let same = |other: &&At<SocketAddr>| {
         if loopback { other.value == gossip.value } else { other.value.ip() == ip }
     };

@@ -1,4 +1,4 @@
-//! Timeouts of idle connections in the kernel's IPVS.
+//! Parses the IPVS idle connection timeouts.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::schema;
 use crate::slot::Slot;
 
 const MIN: Duration = Duration::from_secs(1);
-/// The kernel counts in ticks, and takes no more than 2^31 of them.
+/// The kernel stores timeouts in ticks and accepts at most 2^31 of them.
 const MAX: Duration = Duration::from_secs(480 * 3600);
 
 /// Reads `ipvs_timeouts`.

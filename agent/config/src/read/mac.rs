@@ -1,4 +1,4 @@
-//! The cluster MAC address: given, or derived.
+//! Parses the cluster MAC address, or derives it if none is given.
 
 use std::net::IpAddr;
 
@@ -7,8 +7,8 @@ use crate::mac::MacAddr;
 use crate::problem::Sink;
 use crate::slot::{At, Slot};
 
-/// Reads `mac`. With `auto`, which is the default, it follows from the link mode and the VIPs; if those have problems of their
-/// own, there is no address, and no further problem is reported.
+/// Reads `mac`. The default, `auto`, derives the address from the link mode and the VIPs. If those are invalid, this
+/// returns `None` without reporting another error.
 pub(super) fn read(
     slot: Option<&Slot<'_>>,
     link: Option<Link>,
@@ -41,14 +41,14 @@ pub(super) fn read(
     None
 }
 
-/// Description of the addresses that a link mode allows, if this one is not among them.
+/// If the link mode does not allow this address, returns a description of the addresses that it does allow.
 fn unfit(mac: MacAddr, link: Link) -> Option<&'static str> {
     let octets = mac.octets();
     match link {
         Link::Unicast => (mac.is_multicast() || !mac.is_local())
             .then_some("a locally administered unicast address (second hex digit 2, 6, a or e)"),
-        // Manufacturers' groups hold addresses that switches swallow (01:80:c2:…) or treat by IGMP
-        // (01:00:5e:…), 33:33 is IPv6's own, and broadcast reaches every machine.
+        // Universally administered multicast ranges include addresses that switches consume (01:80:c2:…) or handle with
+        // IGMP snooping (01:00:5e:…). 33:33 is reserved for IPv6, and broadcast reaches every machine.
         Link::Multicast => (!mac.is_multicast() || !mac.is_local() || octets.starts_with(&[0x33, 0x33]) || octets == [0xff; 6])
             .then_some("a locally administered multicast address (second hex digit 3, 7, b or f) other than `33:33:…` and broadcast"),
         Link::Igmp => (!octets.starts_with(&[0x01, 0x00, 0x5e, 0x7f]))
@@ -56,7 +56,7 @@ fn unfit(mac: MacAddr, link: Link) -> Option<&'static str> {
     }
 }
 
-/// Twelve hex digits with other separators: `02-bf-…`, `02bf.c000.0235`.
+/// Parses twelve hex digits written with other separators, such as `02-bf-…` or `02bf.c000.0235`.
 fn otherwise_separated(text: &str) -> Option<MacAddr> {
     let bare: String = text.chars().filter(|c| !matches!(c, ':' | '-' | '.' | ' ')).collect();
     if bare.len() != 12 || !bare.bytes().all(|b| b.is_ascii_hexdigit()) {

@@ -1,4 +1,4 @@
-//! HTTP server for metrics: its address.
+//! Parses the listen address of the metrics HTTP server.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,7 +8,7 @@ use crate::problem::Sink;
 use crate::schema;
 use crate::slot::{At, Slot};
 
-/// Port for suggestions; the definition itself has no default for it.
+/// The port used in suggestions. The config itself has no default port.
 const USUAL_PORT: u16 = 9946;
 
 /// Reads `metrics`.

@@ -1,7 +1,8 @@
-//! Converts the tree to the definition: one file per part, and here the rules that tie the parts together.
+//! Converts the YAML tree to a config. Each section has its own file, and this module holds the rules that relate
+//! sections to each other.
 //!
-//! A reader returns `None`, or leaves an entry out of a list, only after it has reported the reason. So the other readers go on
-//! and find their own problems, and [`crate::parse`] accepts only a definition without any.
+//! A reader only returns `None`, or omits a list entry, after reporting the reason. The other readers can therefore
+//! continue and report their own errors, and [`crate::parse`] accepts a config only if there are none.
 
 mod argv;
 mod backends;
@@ -38,7 +39,7 @@ use crate::schema;
 use crate::slot::Slot;
 use crate::tree::Node;
 
-/// Reads the whole definition.
+/// Reads the whole config.
 pub(crate) fn definition(root: &Node, sink: &mut Sink) -> Option<Definition> {
     let slot = Slot {
         label: "the configuration".to_owned(),
@@ -77,7 +78,8 @@ pub(crate) fn definition(root: &Node, sink: &mut Sink) -> Option<Definition> {
         slot.wrong(sink, format_args!("is {slices}, fewer than the {} hosts", hosts.count))
             .expected("at least one slice per host");
     }
-    // Problems of single values are reported already. With substitutes in their place, the definition can be checked as a whole.
+    // Errors in individual values have already been reported. Substitute placeholders for them so that the config can
+    // still be checked as a whole.
     let mut whole = true;
     let definition = Definition {
         cluster: or(cluster, String::new(), &mut whole),
@@ -103,7 +105,7 @@ pub(crate) fn definition(root: &Node, sink: &mut Sink) -> Option<Definition> {
     whole.then_some(definition)
 }
 
-/// Returns the value that was read, or else the substitute; then `whole` becomes false.
+/// Returns the parsed value if there is one. Otherwise, clears `whole` and returns the placeholder.
 fn or<T>(read: Option<T>, other: T, whole: &mut bool) -> T {
     *whole &= read.is_some();
     read.unwrap_or(other)

@@ -1,17 +1,17 @@
-//! Names: of the cluster, of services, of hosts, of devices, of domains.
+//! Validates cluster, service, host, interface and domain names.
 
 use crate::limits::is_agents_device;
 use crate::problem::Sink;
 use crate::slot::Slot;
 
-/// Longest name of a cluster or a service, in characters.
+/// Maximum length of a cluster or service name, in characters.
 const LABEL_MAX: usize = 32;
-/// Longest host name: the limit of the kernel's `gethostname`, HOST_NAME_MAX of 64 less one.
+/// Maximum length of a host name. This is the limit of `gethostname`: HOST_NAME_MAX (64) minus one.
 const HOST_MAX: usize = 63;
-/// Longest device name: the kernel's IFNAMSIZ of 16 less its final zero.
+/// Maximum length of an interface name: IFNAMSIZ (16) minus the terminating NUL.
 const INTERFACE_MAX: usize = 15;
 
-/// A name of `[a-z0-9-]`, 1 to 32.
+/// Reads a name of 1 to 32 characters from `[a-z0-9-]`.
 pub(super) fn label(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
     let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
@@ -28,7 +28,7 @@ pub(super) fn label(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     None
 }
 
-/// A host name.
+/// Reads a host name.
 pub(super) fn host(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.');
@@ -58,11 +58,12 @@ fn complain(slot: &Slot<'_>, text: &str, most: usize, likely: Option<String>, si
     }
 }
 
-/// Reads the name of a network device as Linux allows it, fit for a ruleset and a sysctl path.
+/// Reads an interface name that Linux accepts and that is safe to use in a ruleset and a sysctl path.
 ///
-/// The kernel (`dev_valid_name`) refuses the empty name, 16 characters and more, `.`, `..`, `/`, `:` and white space. Also
-/// refused here: `"`, `\` and `*` have a meaning in nft's text, `%` makes the kernel number a new device, `ip link` prints `@`
-/// before the name of the underlying device, and `all` and `default` are not devices under /proc/sys/net.
+/// The kernel (`dev_valid_name`) rejects empty names, names of 16 or more characters, `.`, `..`, `/`, `:` and
+/// whitespace. We reject a few more: `"`, `\` and `*` are special in nft syntax, `%` makes the kernel number a new
+/// interface, `ip link` prints `@` before the name of the parent interface, and `all` and `default` are reserved under
+/// /proc/sys/net.
 pub(super) fn interface(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
     let odd = |c: char| !c.is_ascii_graphic() || matches!(c, '/' | ':' | '@' | '%' | '"' | '\\' | '*');
@@ -100,8 +101,8 @@ pub(super) fn domain(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     None
 }
 
-/// Whether the text is a domain name: labels of letters, digits, `-` and `_` up to 63, 253 in all, `.` for the root (RFC 1035
-/// section 2.3.4; the underscore is for service names).
+/// Whether the text is a domain name (RFC 1035, section 2.3.4). Labels consist of up to 63 letters, digits, `-` and
+/// `_`, the whole name has at most 253 characters, and `.` is the root. The underscore is allowed for service names.
 pub(super) fn is_domain(text: &str) -> bool {
     let bare = text.strip_suffix('.').unwrap_or(text);
     let label_fits = |label: &str| {

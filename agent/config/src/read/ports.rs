@@ -1,11 +1,11 @@
-//! A service's ports.
+//! Parses the ports of a service.
 
 use crate::limits::MAX_PORTS;
 use crate::model::PortRange;
 use crate::problem::Sink;
 use crate::slot::{At, Slot};
 
-/// Reads `ports`: numbers and ranges. Wrong entries are left out.
+/// Reads `ports`, a list of port numbers and ranges. Invalid entries are skipped.
 pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Vec<At<PortRange>> {
     let entries = slot.list("a port from 1 to 65535, or a range such as `8000-8010`", MAX_PORTS, sink);
     let mut ports: Vec<At<PortRange>> = Vec::new();
@@ -32,7 +32,7 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Vec<At<PortRange>> {
     ports
 }
 
-/// Prints a range as in the file.
+/// Formats a range as it is written in the config file.
 pub(crate) fn print(range: PortRange) -> String {
     if range.first == range.last {
         range.first.to_string()

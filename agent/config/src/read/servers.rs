@@ -1,4 +1,4 @@
-//! Real servers.
+//! Parses the list of real servers.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -18,10 +18,10 @@ use crate::tree::Value;
 
 /// The keyword for the director itself.
 const LOCAL: &str = "local";
-/// Limit on thresholds: the kernel compares them with signed counters.
+/// Maximum connection threshold. The kernel compares thresholds with signed counters.
 const THRESHOLD_MAX: u32 = i32::MAX.unsigned_abs();
 
-/// Reads `servers`. Wrong entries are left out.
+/// Reads `servers`. Invalid entries are skipped.
 pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Vec<Server> {
     let entries = slot.list("a mapping with at least `address`", MAX_SERVERS, sink).unwrap_or_default();
     let mut first_lines: HashMap<(ServerAddress, Option<u16>), usize> = HashMap::new();
@@ -98,7 +98,7 @@ pub(super) fn sorry(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> 
     Some(Sorry { address: address?, port: port? })
 }
 
-/// Prints an address as in the file, without quotes.
+/// Formats an address as it is written in the config file, without quotes.
 fn print(address: ServerAddress) -> String {
     match address {
         ServerAddress::Ip(address) => address.to_string(),
@@ -106,7 +106,8 @@ fn print(address: ServerAddress) -> String {
     }
 }
 
-/// Reads an address that a director can forward to. A cluster host's own address is allowed too: that host is a server then.
+/// Reads an address that a director can forward to. It may be a cluster host's own address, which makes that host a
+/// real server.
 fn address(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<ServerAddress> {
     if matches!(&slot.node.value, Value::Scalar { text, .. } if text == LOCAL) {
         return Some(ServerAddress::Local);

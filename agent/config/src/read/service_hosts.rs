@@ -1,4 +1,4 @@
-//! The hosts that may serve a service, their order and their weights.
+//! Parses the hosts that may serve a service, with their order and weights.
 
 use std::collections::HashMap;
 
@@ -13,7 +13,7 @@ use crate::schema;
 use crate::slot::Slot;
 use crate::tree::Value;
 
-/// Reads a service's `hosts`. A list of all hosts in the definition's order and without weights is read as an empty one.
+/// Reads a service's `hosts`. A list of all hosts in config order without weights is normalised to an empty list.
 pub(super) fn read(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<Vec<ServiceHost>> {
     let entries = slot.list("a host name, or a mapping with `name` and `weight`", MAX_HOSTS, sink)?;
     let mut lines: HashMap<String, usize> = HashMap::new();
@@ -46,7 +46,7 @@ pub(super) fn read(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<Ve
     Some(if all { Vec::new() } else { read })
 }
 
-/// Reads an entry: the name alone, or a mapping.
+/// Reads an entry, which is either a name or a mapping.
 fn host(entry: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<(String, Option<u8>)> {
     if !matches!(entry.node.value, Value::Mapping(_)) {
         return Some((member(entry, hosts, sink)?, None));
@@ -59,17 +59,18 @@ fn host(entry: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<(String, Opt
     Some((name?, weight?))
 }
 
-/// Returns the name as the definition's `hosts` spells it.
+/// Returns the name as it is spelled in the top-level `hosts`.
 fn member(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
     if let Some(name) = hosts.names.iter().find(|name| name.eq_ignore_ascii_case(text)) {
         return Some(name.clone());
     }
-    // One host is the beginning of a cluster, whose services may name future hosts: not_yet.rs reports these.
+    // A single-host config is a starting point, so its services may name hosts that will be added later.
+    // `Definition::not_yet` reports those.
     if hosts.count <= 1 {
         return name::host(slot, sink);
     }
-    // If a host's own name is wrong, that is reported already, and this one may be right.
+    // If a top-level host has an invalid name, that has already been reported, and this reference may well be correct.
     if hosts.names.len() == hosts.count {
         let names = || hosts.names.iter().map(String::as_str);
         let draft = slot.wrong_text(sink, text);

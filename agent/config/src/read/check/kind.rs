@@ -1,4 +1,4 @@
-//! Keys that only some types of checks have.
+//! Parses the keys that are specific to certain check types.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
@@ -45,13 +45,13 @@ impl Keyword for Type {
 }
 
 impl Type {
-    /// Whether the check connects to a port; a command does so by itself.
+    /// Whether this type of check has a `port`. A command makes its own connections.
     pub(super) fn has_port(self) -> bool {
         self != Self::Exec
     }
 }
 
-/// Keys that only some types have.
+/// The type-specific keys, each with the check types that accept it.
 pub(crate) const OWN_KEYS: [(&str, &[Type]); 20] = {
     use Type::{Dns, Exec, Http, Https, Smtp, Tcp, Tls, Udp};
     [
@@ -78,14 +78,15 @@ pub(crate) const OWN_KEYS: [(&str, &[Type]); 20] = {
     ]
 };
 
-/// Longest text for a body, a header or an answer, in bytes.
+/// Maximum length in bytes of an expected body, header or DNS answer.
 const TEXT_MAX: usize = 1024;
-/// Limit on the statuses in a list.
+/// Maximum number of entries in a `status` list.
 const STATUSES_MAX: usize = 16;
-/// Longest name of a user, in bytes: the limit of `useradd`.
+/// Maximum length of a user name in bytes, as enforced by `useradd`.
 const USER_MAX: usize = 32;
 
-/// Reads all keys that belong to types, even if the type is wrong: so their own problems are reported as well.
+/// Reads all type-specific keys. This is done even if the type is invalid, so that errors in those keys are reported
+/// too.
 pub(super) fn read(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<CheckKind> {
     if let Some(kind) = kind {
         only_own_keys(check, kind, sink);
@@ -139,7 +140,7 @@ fn only_own_keys(check: &Fields<'_>, kind: Type, sink: &mut Sink) {
     }
 }
 
-/// "a", "a or b", "a, b or c".
+/// Joins words as "a", "a or b" or "a, b or c".
 fn alternatives(words: &[String]) -> String {
     match words {
         [] => String::new(),
@@ -182,7 +183,7 @@ fn http(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<Http>
     matches!(kind, Some(Type::Http | Type::Https)).then_some(http)
 }
 
-/// An MD5 digest, as `md5sum` prints it.
+/// Reads an MD5 digest in the format printed by `md5sum`.
 fn digest(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
     if text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit()) {
@@ -192,7 +193,7 @@ fn digest(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     None
 }
 
-/// Bytes of a datagram, at least one.
+/// Reads a non-empty datagram payload.
 fn bytes(slot: &Slot<'_>, sink: &mut Sink) -> Option<Bytes> {
     let text = slot.text(sink)?;
     let bytes = Bytes::parse(text).filter(|bytes| (1..=TEXT_MAX).contains(&bytes.len()));
@@ -202,7 +203,7 @@ fn bytes(slot: &Slot<'_>, sink: &mut Sink) -> Option<Bytes> {
     bytes
 }
 
-/// One status or range, or a list of them.
+/// Reads a status code, a range, or a list of them.
 fn statuses(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<RangeInclusive<u16>>> {
     if !matches!(slot.node.value, Value::List(_)) {
         return status(slot, sink).map(|status| vec![status]);
@@ -230,7 +231,7 @@ fn status(slot: &Slot<'_>, sink: &mut Sink) -> Option<RangeInclusive<u16>> {
     Some(status..=status)
 }
 
-/// Reads a path that can stand in a request line.
+/// Reads a path that is valid in an HTTP request line.
 fn url_path(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
     if text.starts_with('/') && text.len() <= 1024 && text.bytes().all(|b| b.is_ascii_graphic()) {
@@ -247,7 +248,7 @@ fn url_path(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     None
 }
 
-/// A header field, RFC 9110 section 5: a token, a colon, visible characters and blanks between them.
+/// Reads a header field (RFC 9110, section 5): a token, a colon, and a value of visible characters and spaces.
 fn header(slot: &Slot<'_>, sink: &mut Sink) -> Option<(String, String)> {
     let text = slot.text(sink)?;
     let token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
@@ -293,7 +294,7 @@ fn dns(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<CheckK
     Some(CheckKind::Dns { query: query?, record: record?, rcode: rcode?, answer: answer? })
 }
 
-/// Reads the data of a record. Addresses are checked, and printed in their canonical text.
+/// Reads the expected record data. Addresses are validated and converted to their canonical form.
 fn answer(slot: &Slot<'_>, record: Option<RecordType>, sink: &mut Sink) -> Option<String> {
     let text = line_of_text(slot, sink)?;
     let (address, expected) = match record {
@@ -338,7 +339,7 @@ fn ca(slot: &Slot<'_>, verify: Option<bool>, sink: &mut Sink) -> Option<PathBuf>
     path(slot, sink)
 }
 
-/// Reads the name of the server: for a `Host` header, TLS or EHLO.
+/// Reads the server name for the `Host` header, TLS or EHLO.
 fn host(slot: &Slot<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
     let fits = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_' | b':' | b'[' | b']');
@@ -358,12 +359,13 @@ fn host(slot: &Slot<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<String> 
     None
 }
 
-/// A domain name without final dot, or an address.
+/// Whether the text can appear in a certificate, that is, whether it is an IP address or a domain name without a
+/// trailing dot.
 fn in_certificate(text: &str) -> bool {
     text.parse::<IpAddr>().is_ok() || (name::is_domain(text) && !text.ends_with('.'))
 }
 
-/// The name or address before the port of `name:port`, `[address]:port`.
+/// Strips the port from `name:port` or `[address]:port`.
 fn without_port(text: &str) -> &str {
     if let Some((address, _)) = text.strip_prefix('[').and_then(|text| text.split_once(']')) {
         return address;
@@ -374,11 +376,11 @@ fn without_port(text: &str) -> &str {
     }
 }
 
-/// Reads a user's name or number.
+/// Reads a user name or UID.
 fn user(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
     let fits = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.' | b'$');
-    // To the kernel, the greatest number stands for no user.
+    // The kernel treats the largest UID as "no user".
     if text.bytes().all(|b| b.is_ascii_digit()) && text.parse().unwrap_or(u32::MAX) == u32::MAX {
         slot.wrong_text(sink, text);
         return None;
@@ -396,7 +398,7 @@ mod tests {
     use crate::schema;
 
     #[test]
-    fn the_schema_names_every_type_and_has_every_key() {
+    fn schema_lists_every_check_type_and_key() {
         let key = |name: &str| schema::CHECK.keys.iter().find(|key| key.name == name).unwrap();
         let told: Vec<&str> = key("type").expected.split('`').skip(1).step_by(2).collect();
         let words: Vec<&str> = Type::ALL.iter().map(|kind| kind.as_str()).collect();
@@ -409,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn the_port_of_a_host_is_not_part_of_its_name() {
+    fn strips_port_from_host_name() {
         for (host, name) in [
             ("www.example.org", "www.example.org"),
             ("www.example.org:443", "www.example.org"),

@@ -1,4 +1,4 @@
-//! Health checks: the keys of every type. `kind.rs` reads the keys that only some types have.
+//! Parses the keys common to all health checks. Type-specific keys are parsed in `kind.rs`.
 
 pub(super) mod kind;
 
@@ -14,14 +14,14 @@ use crate::slot::Slot;
 use crate::tree::Value;
 use kind::Type;
 
-/// Owner of a check, which decides whether the check must name a port.
+/// What a check belongs to, which determines whether it must specify a port.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Whose {
-    /// A service with ports: the first one is checked by default.
+    /// A service with ports. The first port is checked by default.
     Service,
     /// The service `default`, which has no ports.
     DefaultService,
-    /// Real servers: each one's own port is checked by default.
+    /// Real servers. Each server's own port is checked by default.
     Servers,
 }
 
@@ -66,7 +66,7 @@ pub(super) fn read(slot: &Slot<'_>, whose: Whose, sink: &mut Sink) -> Option<Che
     })
 }
 
-/// Reads the interval and the timeout, which is at most the interval.
+/// Reads the interval and the timeout, which must not exceed the interval.
 fn times(check: &Fields<'_>, sink: &mut Sink) -> (Option<Duration>, Option<Duration>) {
     let interval =
         optional(check.get("interval"), INTERVAL, |slot| slot.duration(INTERVAL_MIN..=INTERVAL_MAX, sink));
