@@ -1,13 +1,13 @@
-//! The keys of each section: one table, by which unknown, missing and misplaced keys are found.
+//! The keys of each config section. These tables are used to detect unknown, missing and misplaced keys.
 
-/// A mapping of the definition.
+/// The schema of one mapping in the config.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Section {
-    /// Place for messages, after "belongs".
+    /// The section's location, phrased to follow "belongs" in error messages.
     pub(crate) place: &'static str,
     /// Keys of the mapping, in the order in which messages list them.
     pub(crate) keys: &'static [Key],
-    /// Names of these keys in other programs, each with the right one.
+    /// Synonyms that other software uses for these keys, each paired with our name.
     pub(crate) other_names: &'static [(&'static str, &'static str)],
 }
 
@@ -16,7 +16,7 @@ pub(crate) struct Section {
 pub(crate) struct Key {
     pub(crate) name: &'static str,
     pub(crate) required: bool,
-    /// Description of valid values, for messages after "expected".
+    /// Description of the valid values, phrased to follow "expected" in error messages.
     pub(crate) expected: &'static str,
 }
 
@@ -34,7 +34,7 @@ impl Section {
     }
 }
 
-/// All sections, to find the right one for a misplaced key.
+/// All sections, used to find where a misplaced key belongs.
 pub(crate) const ALL: [&Section; 14] = [
     &TOP,
     &TIMING,
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_name_every_word() {
+    fn messages_list_every_keyword() {
         names::<Link>(&TOP, "link");
         names::<Affinity>(&TOP, "affinity");
         names::<Partition>(&TOP, "partition");
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn other_names_lead_to_keys_of_their_section_and_are_none_themselves() {
+    fn synonyms_map_to_keys_and_do_not_shadow_them() {
         for section in ALL {
             for (other, right) in section.other_names {
                 assert!(section.names().any(|name| name == *right), "{other} -> {right} {}", section.place);
@@ -453,10 +453,10 @@ mod tests {
     }
 
     #[test]
-    fn the_documentation_has_a_row_for_every_key() {
+    fn every_key_is_documented() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
         let page = std::fs::read_to_string(page).unwrap();
-        // Text before the table of each section. Small sections have a row in the table of the enclosing one.
+        // The text that precedes each section's table. Small sections only have a row in their parent's table.
         let tables = [
             (&TOP, "\n## Top level\n"),
             (&TIMING, "\n## `timing`\n"),

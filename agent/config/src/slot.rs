@@ -1,4 +1,4 @@
-//! One value at its position, and the readers that convert it or report the reason why not.
+//! A YAML value with its position, and methods that convert it to a typed value or report an error.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -12,19 +12,19 @@ use crate::nearest::nearest;
 use crate::problem::{Draft, Pos, Sink, shown};
 use crate::tree::{Node, Value};
 
-/// A value with everything that a message about it needs.
+/// A YAML value, with the context needed to report an error about it.
 #[derive(Clone, Debug)]
 pub(crate) struct Slot<'n> {
-    /// Name for messages, such as "`weight`" or "an entry of `vips`".
+    /// How error messages refer to the value, such as "`weight`" or "an entry of `vips`".
     pub(crate) label: String,
     /// Description of valid values.
     pub(crate) expected: &'static str,
-    /// Position for messages: the value, or the key if there is no value.
+    /// The position to report: that of the value, or that of the key if there is no value.
     pub(crate) at: Pos,
     pub(crate) node: &'n Node,
 }
 
-/// A value and its position, for rules that tie several values together.
+/// A value with its position, for rules that relate several values.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct At<T> {
     pub(crate) value: T,
@@ -32,13 +32,13 @@ pub(crate) struct At<T> {
 }
 
 impl<'n> Slot<'n> {
-    /// The value of `key`.
+    /// Creates a slot for the value of `key`.
     pub(crate) fn of_key(key: &str, expected: &'static str, key_at: Pos, node: &'n Node) -> Self {
         let at = if matches!(node.value, Value::Null) { key_at } else { node.at };
         Self { label: format!("`{key}`"), expected, at, node }
     }
 
-    /// Reports a wrong value; `what` continues the sentence after the label.
+    /// Reports an invalid value. The message is the label followed by `what`.
     pub(crate) fn wrong<'s>(&self, sink: &'s mut Sink, what: impl Display) -> &'s mut Draft {
         sink.report(self.at, format!("{} {what}", self.label)).expected(self.expected)
     }
@@ -48,17 +48,17 @@ impl<'n> Slot<'n> {
         sink.report(self.at, format!("{} {what}", self.label))
     }
 
-    /// Reports a scalar that is not what was expected.
+    /// Reports an invalid scalar, quoting its text.
     pub(crate) fn wrong_text<'s>(&self, sink: &'s mut Sink, text: &str) -> &'s mut Draft {
         self.wrong(sink, format_args!("is {}", shown(text)))
     }
 
-    /// Adds the position to a value.
+    /// Attaches this slot's position to a value.
     pub(crate) fn with_place<T>(&self, value: T) -> At<T> {
         At { value, at: self.at }
     }
 
-    /// The text of a scalar, quoted or not.
+    /// Reads the text of a scalar, whether quoted or not.
     pub(crate) fn text(&self, sink: &mut Sink) -> Option<&'n str> {
         self.scalar(sink).map(|(text, _)| text)
     }
@@ -79,7 +79,7 @@ impl<'n> Slot<'n> {
         None
     }
 
-    /// A whole number in decimal digits.
+    /// Reads a decimal integer within `range`.
     pub(crate) fn number(&self, range: RangeInclusive<u32>, sink: &mut Sink) -> Option<u32> {
         let (text, quoted) = self.scalar(sink)?;
         let decimal = !text.is_empty()
@@ -99,7 +99,7 @@ impl<'n> Slot<'n> {
         number
     }
 
-    /// Reads `true` or `false`, also as `True` and `TRUE`, which YAML allows.
+    /// Reads `true` or `false`. As in YAML, spellings such as `True` and `TRUE` are accepted too.
     pub(crate) fn boolean(&self, sink: &mut Sink) -> Option<bool> {
         let (text, quoted) = self.scalar(sink)?;
         let text = match text {
@@ -127,12 +127,12 @@ impl<'n> Slot<'n> {
         None
     }
 
-    /// A port.
+    /// Reads a port number.
     pub(crate) fn port(&self, sink: &mut Sink) -> Option<u16> {
         self.number(1..=65535, sink).and_then(|port| u16::try_from(port).ok())
     }
 
-    /// Reads a keyword of the list `W`.
+    /// Reads one of the keywords of `W`.
     pub(crate) fn keyword<W: Keyword>(&self, sink: &mut Sink) -> Option<W> {
         let text = self.text(sink)?;
         let found = W::ALL.iter().find(|word| word.as_str() == text).copied();
@@ -145,7 +145,7 @@ impl<'n> Slot<'n> {
         found
     }
 
-    /// Reads a duration of whole seconds, the kernel's unit.
+    /// Reads a duration that must be a whole number of seconds, which is the unit that the kernel uses.
     pub(crate) fn seconds(&self, range: RangeInclusive<Duration>, sink: &mut Sink) -> Option<Duration> {
         let duration = self.duration(range, sink)?;
         if duration.subsec_nanos() != 0 {
@@ -155,7 +155,7 @@ impl<'n> Slot<'n> {
         Some(duration)
     }
 
-    /// A duration within bounds.
+    /// Reads a duration within `range`.
     pub(crate) fn duration(&self, range: RangeInclusive<Duration>, sink: &mut Sink) -> Option<Duration> {
         let text = self.text(sink)?;
         match duration::parse(text) {
@@ -186,7 +186,7 @@ impl<'n> Slot<'n> {
         None
     }
 
-    /// An IP address without prefix, port or zone.
+    /// Reads an IP address without a prefix length, port or zone.
     pub(crate) fn address(&self, sink: &mut Sink) -> Option<IpAddr> {
         let text = self.text(sink)?;
         let Ok(address) = text.parse::<IpAddr>() else {
@@ -206,8 +206,8 @@ impl<'n> Slot<'n> {
         Some(address)
     }
 
-    /// Reads a list that is not empty, as slots labelled "an entry of …". No more than `most` entries are read, because readers
-    /// may compare each entry with every other.
+    /// Reads a non-empty list and returns its entries as slots labelled "an entry of …". At most `most` entries are
+    /// returned, because callers may compare every pair of entries.
     pub(crate) fn list(
         &self,
         entry_expected: &'static str,
@@ -251,13 +251,13 @@ impl<'n> Slot<'n> {
     }
 }
 
-/// Whether the text looks like a host name to a user.
+/// Whether the text looks like a host name.
 pub(crate) fn looks_like_a_name(text: &str) -> bool {
     text.contains(|c: char| c.is_ascii_alphabetic())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.'))
 }
 
-/// Finds an address such as `fe80::` without quotes, which YAML reads as a key without a value.
+/// Detects an unquoted address such as `fe80::`, which YAML parses as a key without a value.
 fn address_with_final_colon(entries: &[(Node, Node)]) -> Option<String> {
     match entries {
         [(Node { value: Value::Scalar { text, .. }, .. }, Node { value: Value::Null, .. })] => {
@@ -268,7 +268,7 @@ fn address_with_final_colon(entries: &[(Node, Node)]) -> Option<String> {
     }
 }
 
-/// Finds the address in a text with a prefix length, port, brackets, zone or leading zeros.
+/// Extracts the address from text that has a prefix length, port, brackets, zone or leading zeros.
 fn bare_address(text: &str) -> Option<IpAddr> {
     let text = text.split_once('/').map_or(text, |(address, _)| address);
     let text = text.split_once('%').map_or(text, |(address, _)| address);

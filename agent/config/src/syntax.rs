@@ -1,11 +1,11 @@
-//! Text that is not YAML: the parser's errors, explained to users who do not know the grammar.
+//! Translates YAML syntax errors into messages for users who do not know the YAML grammar.
 
 use serde_yaml::granit_parser::{ErrorKind, ScanError};
 
 use crate::limits::MAX_DEPTH;
 use crate::problem::{Pos, Sink};
 
-/// Reports a syntax error. `unclosed` is the position of a bracket that was still open there.
+/// Reports a syntax error. `unclosed` is the position of any bracket that was still open at that point.
 pub(crate) fn report(error: &ScanError, unclosed: Option<Pos>, text: &str, sink: &mut Sink) {
     let mark = error.marker();
     let at = Pos { line: mark.line().max(1), column: mark.col() + 1, width: 1 };
@@ -19,7 +19,7 @@ pub(crate) fn report(error: &ScanError, unclosed: Option<Pos>, text: &str, sink:
     }
 }
 
-/// Advice on the place of the mistake, since YAML notices many only some lines later.
+/// Suggests where the actual mistake is, because the parser often detects it only a few lines later.
 fn hint(kind: &ErrorKind, at: Pos, unclosed: Option<Pos>, text: &str) -> Option<String> {
     let lines: Vec<&str> = text.lines().take(at.line).collect();
     let (line, before) = lines.split_last()?;

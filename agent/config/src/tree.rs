@@ -1,7 +1,7 @@
 //! Converts text to a tree of nodes with positions.
 //!
-//! The parser limits nesting and the length of keys; this module limits the size of the text and the number of nodes, with
-//! aliases written out.
+//! The parser limits the nesting depth and key length. This module limits the size of the text and the number of nodes
+//! after alias expansion.
 
 use std::collections::HashMap;
 
@@ -11,7 +11,7 @@ use crate::limits::{MAX_DEPTH, MAX_NODES, MAX_TEXT_BYTES};
 use crate::problem::{Pos, Sink, shown};
 use crate::syntax;
 
-/// One value of the file.
+/// A YAML value with its position in the file.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     pub(crate) at: Pos,
@@ -22,15 +22,16 @@ pub(crate) struct Node {
 pub(crate) enum Value {
     /// No value, `~` or `null`.
     Null,
-    /// The text as written, without quotes; `quoted` is true for anything but a plain word.
+    /// A scalar as written, without its quotes. `quoted` is true for every style except plain.
     Scalar { text: String, quoted: bool },
     /// A list.
     List(Vec<Node>),
-    /// Keys and values in the order of the file.
+    /// Key-value pairs in file order.
     Mapping(Vec<(Node, Node)>),
 }
 
-/// Reads the first document. Returns `None` after a problem that leaves no tree, which is then in `sink`.
+/// Parses the first YAML document. Returns `None` if an error prevents building a tree, in which case the error is in
+/// `sink`.
 pub(crate) fn build(text: &str, sink: &mut Sink) -> Option<Node> {
     if text.len() > MAX_TEXT_BYTES {
         sink.report(Pos::FILE, format!("the file is {} bytes long", text.len()))
@@ -47,7 +48,8 @@ pub(crate) fn build(text: &str, sink: &mut Sink) -> Option<Node> {
     for event in Parser::new_from_str_with_options(text, options) {
         match event {
             Err(error) => {
-                // The part before is not trustworthy either: a lost quote swallows whole sections.
+                // Discard earlier errors. The preceding text cannot be trusted either, because a missing quote can
+                // swallow whole sections.
                 *sink = Sink::default();
                 syntax::report(&error, builder.unclosed(), text, sink);
                 return None;
@@ -102,7 +104,7 @@ impl Builder {
         self.open.iter().find(|open| open.style == StructureStyle::Flow).map(|open| open.node.at)
     }
 
-    /// Takes one event; `None` when the budget is spent.
+    /// Processes one parser event. Returns `None` if parsing must stop, for example because the node limit is exceeded.
     fn take(&mut self, event: Event<'_>, span: Span, sink: &mut Sink) -> Option<()> {
         let at = position(span);
         if let Event::Scalar(_, _, _, Some(tag))
@@ -158,7 +160,8 @@ impl Builder {
         Some(())
     }
 
-    /// Adds a finished node to its parent. The copy that an anchor keeps counts too: nested anchors keep nested copies.
+    /// Adds a finished node to its parent. The copy stored for an anchor counts towards the node limit too, because
+    /// nested anchors store nested copies.
     fn place(&mut self, node: Node, anchor: usize, sink: &mut Sink) -> Option<()> {
         if anchor != 0 {
             let size = size(&node);

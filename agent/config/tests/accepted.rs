@@ -1,4 +1,4 @@
-//! Definitions that are right: the contract's example, the shipped examples, and what YAML allows.
+//! Tests of valid configs: the specification's example, the shipped examples, and YAML syntax variants.
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
@@ -52,9 +52,9 @@ fn http_check(path: &str) -> CheckKind {
     }
 }
 
-/// Each value is optional: a missing one is chosen to fit the other.
+/// Both values are optional, and a missing one is chosen to suit the other.
 #[test]
-fn a_heartbeat_or_a_lease_alone_is_enough() {
+fn derives_missing_heartbeat_or_lease() {
     let timing = |text: &str| {
         let Timing { heartbeat, lease, .. } = accept(&format!("{SMALL}timing: {{ {text} }}\n")).timing;
         (heartbeat.as_millis(), lease.as_millis())
@@ -69,14 +69,14 @@ fn a_heartbeat_or_a_lease_alone_is_enough() {
 }
 
 #[test]
-fn a_service_of_a_single_host_may_keep_the_weights_of_its_hosts() {
+fn single_mode_accepts_host_weights() {
     let service = "services: [{ name: dns, ports: [53], mode: single, hosts: [{ name: ns1, weight: 3 }] }]\n";
     assert_eq!(accept(&format!("{SMALL}{service}")).services[0].hosts[0].weight, Some(3));
 }
 
-/// The example of the contract, letter by letter.
+/// Parses the specification's example verbatim.
 #[test]
-fn the_contract_s_example_has_its_value() {
+fn parses_spec_example() {
     let dns = Service {
         name: "dns".into(),
         ports: vec![PortRange::one(53)],
@@ -171,9 +171,9 @@ fn contract_backends() -> Backends {
     }
 }
 
-/// The example is valid as a text, and these keys keep agents from running with it.
+/// The example parses, but these keys prevent an agent from running with it.
 #[test]
-fn the_contract_s_example_says_what_does_not_run() {
+fn spec_example_reports_ineffective_keys() {
     let not_yet = accept(include_str!("contract.yaml")).not_yet();
     let keys: Vec<&str> = not_yet.iter().map(|not_yet| not_yet.key.as_str()).collect();
     for key in
@@ -185,7 +185,7 @@ fn the_contract_s_example_says_what_does_not_run() {
 }
 
 #[test]
-fn what_is_left_out_has_the_documented_default() {
+fn omitted_keys_use_documented_defaults() {
     let explicit = "\
 cluster: ns-ams
 secret_file: secret.key
@@ -205,7 +205,7 @@ services: []
 
 fn examples(folder: &str) -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples").join(folder);
-    // No example may be left there that does not run yet.
+    // The folder may not exist if there are no unsupported examples left.
     let mut files: Vec<PathBuf> = fs::read_dir(folder)
         .into_iter()
         .flatten()
@@ -217,7 +217,7 @@ fn examples(folder: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn the_examples_run_today() {
+fn shipped_examples_are_valid() {
     let files = [examples("."), examples("lvs")].concat();
     assert!(files.len() >= 10, "{files:?}");
     for file in files {
@@ -227,23 +227,23 @@ fn the_examples_run_today() {
     }
 }
 
-/// As the next test, with all keys that were added later.
+/// Like the next test, but with all the keys that were added later.
 #[test]
-fn a_definition_with_every_key_is_printed_as_it_always_was() {
+fn printed_form_is_stable_with_all_keys() {
     let text = include_str!("printed-all.yaml");
     assert_eq!(accept(text).to_yaml(), text);
 }
 
-/// Hosts compare the digest of this text, and hosts with different texts do not serve together. Any other text for the same
-/// definition, even by a blank or by the order of two lines, splits a cluster in which not all hosts have the same version.
+/// Hosts compare a digest of this text and do not serve together if it differs. Any change to the output for the same
+/// config, even in whitespace or line order, would split a cluster that runs mixed versions.
 #[test]
-fn a_definition_is_printed_as_it_always_was() {
+fn printed_form_is_stable() {
     let text = include_str!("printed.yaml");
     assert_eq!(accept(text).to_yaml(), text);
 }
 
 #[test]
-fn the_later_examples_are_accepted_and_say_that_they_do_not_run() {
+fn future_examples_parse_and_are_marked_unsupported() {
     let files = examples("later");
     for file in files {
         let text = fs::read_to_string(&file).unwrap();
@@ -255,7 +255,7 @@ fn the_later_examples_are_accepted_and_say_that_they_do_not_run() {
 }
 
 #[test]
-fn keys_without_effect_are_named() {
+fn reports_ineffective_keys() {
     let text = "\
 cluster: all
 secret_file: secret.key
@@ -286,7 +286,7 @@ services:
 }
 
 #[test]
-fn auto_is_nftables_but_for_what_only_ipvs_does() {
+fn auto_engine_uses_nftables_unless_ipvs_is_required() {
     let chosen = |backends: &str| {
         let service = format!(
             "services: [{{ name: web, ports: [80], backends: {{ {backends}, servers: [{{ address: 192.0.2.21 }}] }} }}]\n"
@@ -307,7 +307,7 @@ fn auto_is_nftables_but_for_what_only_ipvs_does() {
 }
 
 #[test]
-fn a_leading_bom_and_crlf_and_comments_change_nothing() {
+fn ignores_bom_crlf_and_comments() {
     let expected = accept(SMALL);
     assert_eq!(accept(&format!("\u{feff}{SMALL}")), expected);
     assert_eq!(accept(&SMALL.replace('\n', "\r\n")), expected);
@@ -317,7 +317,7 @@ fn a_leading_bom_and_crlf_and_comments_change_nothing() {
 }
 
 #[test]
-fn positions_hold_with_a_bom_crlf_and_wide_characters() {
+fn positions_are_correct_with_bom_crlf_and_multibyte_characters() {
     for (text, place) in [
         ("\u{feff}klusta: x\n", (1, 1)),
         ("# ü\r\nlink: unicast\r\nmac: nö\r\n", (3, 6)),
@@ -330,7 +330,7 @@ fn positions_hold_with_a_bom_crlf_and_wide_characters() {
 }
 
 #[test]
-fn addresses_of_both_families_need_quotes_only_where_yaml_does() {
+fn accepts_quoted_and_unquoted_addresses() {
     for vips in [
         "[192.0.2.53, 2001:db8::53]",
         "[\"192.0.2.53\", '2001:db8::53']",
@@ -343,7 +343,7 @@ fn addresses_of_both_families_need_quotes_only_where_yaml_does() {
 }
 
 #[test]
-fn words_that_yaml_takes_for_other_types_stay_words() {
+fn names_are_not_coerced_to_booleans_or_numbers() {
     let text = SMALL.replace("ns-ams", "no").replace("ns1", "007").replace("eth0", "off");
     let definition = accept(&text);
     assert_eq!(definition.cluster, "no");
@@ -353,7 +353,7 @@ fn words_that_yaml_takes_for_other_types_stay_words() {
 }
 
 #[test]
-fn an_alias_stands_for_what_it_repeats() {
+fn expands_yaml_aliases() {
     let text = "\
 cluster: x
 secret_file: secret.key
@@ -366,7 +366,7 @@ hosts:
 }
 
 #[test]
-fn a_real_server_may_be_a_cluster_host_and_a_gossip_net_may_be_loopback() {
+fn accepts_loopback_gossip_and_unusual_real_servers() {
     let text = "\
 cluster: x
 secret_file: /etc/onemac/secret.key
@@ -412,9 +412,9 @@ fn limits_are_inclusive() {
     assert_eq!(accept(&format!("{head}{many}")).hosts.len(), 64);
 }
 
-/// Hosts compare the printed text: a key that is not used must not make two versions differ.
+/// Hosts compare the printed config, so an unused key must not make the output differ between versions.
 #[test]
-fn track_is_printed_only_where_it_says_something() {
+fn track_is_printed_only_when_not_default() {
     let printed = |line: &str| {
         let text = format!("{SMALL}services:\n  - name: dns\n    ports: [53]\n{line}");
         let definition = parse("track.yaml", &text).unwrap();
@@ -430,7 +430,7 @@ fn track_is_printed_only_where_it_says_something() {
     }
 }
 
-/// Reads the services that follow the head of a definition with three hosts and two VIPs.
+/// Parses the given services as part of a config with three hosts and two VIPs.
 fn services(services: &str) -> Vec<Service> {
     let text = with_services(services);
     let definition = accept(&text);
@@ -449,7 +449,7 @@ fn with_services(services: &str) -> String {
 }
 
 #[test]
-fn a_service_names_its_hosts_by_preference() {
+fn service_hosts_keep_preference_order() {
     let read = services(
         "- { name: a, ports: [1], mode: single, preempt: true, hosts: [ns3, NS2] }\n\
          - { name: b, ports: [2], hosts: [ns2, { name: ns1, weight: 0 }, { name: ns3 }] }\n\
@@ -465,7 +465,7 @@ fn a_service_names_its_hosts_by_preference() {
 }
 
 #[test]
-fn a_service_has_the_definition_s_affinity_unless_it_has_its_own() {
+fn service_affinity_defaults_to_cluster_affinity() {
     let read = services(
         "- { name: a, ports: [1] }\n\
          - { name: b, ports: [2], affinity: client-port, all_failed: silent }\n\
@@ -483,7 +483,7 @@ fn a_service_has_the_definition_s_affinity_unless_it_has_its_own() {
 }
 
 #[test]
-fn a_port_occurs_once_for_each_address() {
+fn ports_are_unique_per_vip() {
     let read = services(
         "- { name: a, ports: [53], vips: [192.0.2.54] }\n\
          - { name: b, ports: [53], vips: [192.0.2.53] }\n\
@@ -500,7 +500,7 @@ fn a_port_occurs_once_for_each_address() {
 }
 
 #[test]
-fn every_type_of_check_has_its_value() {
+fn parses_every_check_type() {
     let read = |text: &str| {
         let read = services(&format!("- name: s\n  ports: [1]\n  check: {text}\n"));
         read.into_iter().next().unwrap().check.unwrap().kind
@@ -577,7 +577,7 @@ fn every_type_of_check_has_its_value() {
 }
 
 #[test]
-fn persistence_masks_are_of_one_family() {
+fn parses_ipv4_and_ipv6_persistence_masks() {
     let masked = |mask: &str| {
         let text = format!(
             "{}services:\n- name: s\n  ports: [1]\n  backends: {{ method: nat, persistence: 1s, netmask: {mask}, servers: [{{ address: local }}] }}\n",
@@ -596,7 +596,7 @@ fn persistence_masks_are_of_one_family() {
 }
 
 #[test]
-fn a_service_that_follows_another_one_has_its_mode_and_hosts_and_is_printed_without() {
+fn follower_inherits_settings_without_printing_them() {
     let text = format!(
         "{}services:\n  - {{ name: default, follows: vpn }}\n  - {{ name: vpn, ports: [1194], protocols: [udp], mode: single, hosts: [ns2, ns1] }}\n\
          \x20 - {{ name: web, ports: [80] }}\n  - {{ name: ftp, ports: [21], follows: web }}\n",

@@ -1,7 +1,8 @@
-//! The table of broken definitions: `broken/NNN-name.yaml` must give exactly `broken/NNN-name.txt`.
+//! Golden tests for invalid configs. Each `broken/NNN-name.yaml` must produce exactly the errors in
+//! `broken/NNN-name.txt`.
 //!
-//! `ONEMAC_BLESS=1 cargo test -p onemac-config --test broken` rewrites the expectations. Read every changed one by eye: an
-//! operator may get to see it at three in the morning.
+//! Run `ONEMAC_BLESS=1 cargo test -p onemac-config --test broken` to update the expected output. Review every change
+//! carefully, because an operator may have to read that message at three in the morning.
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
@@ -12,7 +13,7 @@ fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/broken")
 }
 
-/// The file names with that extension, sorted, without the extension.
+/// Returns the sorted stems of the files with this extension.
 fn stems(extension: &str) -> Vec<String> {
     let mut stems: Vec<String> = fs::read_dir(folder())
         .unwrap()
@@ -34,7 +35,7 @@ fn messages(stem: &str) -> String {
 }
 
 #[test]
-fn every_broken_definition_gives_its_message() {
+fn invalid_configs_produce_expected_errors() {
     let bless = std::env::var_os("ONEMAC_BLESS").is_some();
     let mut wrong = Vec::new();
     for stem in stems("yaml") {
@@ -52,14 +53,14 @@ fn every_broken_definition_gives_its_message() {
 }
 
 #[test]
-fn the_table_is_whole() {
+fn golden_files_are_complete() {
     let broken = stems("yaml");
     assert_eq!(broken, stems("txt"), "a .yaml without .txt, or the other way round");
     assert!(broken.len() >= 70, "{} broken definitions", broken.len());
 }
 
 #[test]
-fn problems_stand_in_the_order_of_the_file_and_point_into_it() {
+fn problem_positions_are_sorted_and_within_the_file() {
     for stem in stems("yaml") {
         let text = fs::read_to_string(folder().join(format!("{stem}.yaml"))).unwrap();
         let problems = onemac_config::parse(&stem, &text).unwrap_err();

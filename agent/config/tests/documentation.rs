@@ -1,4 +1,5 @@
-//! The pages' definitions are read, and docs/reference/configuration.md has the real errors and defaults.
+//! Checks that the config examples in the documentation parse, and that the errors and defaults in
+//! docs/reference/configuration.md match the code.
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
@@ -12,7 +13,7 @@ fn page() -> String {
     fs::read_to_string(path).unwrap()
 }
 
-/// The fenced blocks that open with exactly this line.
+/// Returns the fenced code blocks whose info string is exactly `opening`.
 fn blocks(page: &str, opening: &str) -> Vec<String> {
     let mut blocks = Vec::new();
     let mut lines = page.lines();
@@ -28,7 +29,7 @@ fn blocks(page: &str, opening: &str) -> Vec<String> {
     blocks
 }
 
-/// A minimal definition with these lines.
+/// Returns a minimal config that includes these lines.
 fn with(lines: &str) -> String {
     let needed = [
         ("cluster", "cluster: a\n"),
@@ -41,9 +42,9 @@ fn with(lines: &str) -> String {
     missing.map(|(_, line)| *line).collect::<String>() + lines
 }
 
-/// Examples on the pages may be a part of a definition: keys of the top level, of a service, or of its real servers.
+/// An example in the documentation may be a fragment with top-level keys, service keys or real server keys.
 #[test]
-fn the_pages_definitions_are_right() {
+fn documented_examples_are_valid() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut found = 0;
     for page in [
@@ -56,7 +57,7 @@ fn the_pages_definitions_are_right() {
         "docs/how-to/director-mode",
     ] {
         let text = fs::read_to_string(root.join(page).with_extension("md")).unwrap();
-        // In a list, a block is indented.
+        // Code blocks inside lists are indented.
         let text: String = text
             .lines()
             .map(|line| {
@@ -80,9 +81,9 @@ fn the_pages_definitions_are_right() {
     assert!(found >= 8, "{found}");
 }
 
-/// A key with its documented default gives the same definition as no key.
+/// Setting a key to its documented default gives the same config as omitting it.
 #[test]
-fn the_page_s_defaults_are_those_of_the_code() {
+fn documented_defaults_match_the_code() {
     let page = page();
     let mut found = 0;
     let (mut section, mut keys) = ("", false);
@@ -145,7 +146,7 @@ fn the_page_s_defaults_are_those_of_the_code() {
 }
 
 #[test]
-fn the_page_s_errors_are_what_is_printed() {
+fn documented_errors_match_the_output() {
     let page = page();
     let (broken, told) = (blocks(&page, "yaml broken"), blocks(&page, "text"));
     assert_eq!((broken.len(), told.len()), (1, 1));

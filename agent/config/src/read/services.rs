@@ -1,4 +1,4 @@
-//! Services: names, ports and the hosts that serve them.
+//! Parses services, including their names, ports and hosts.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -18,57 +18,57 @@ use crate::schema;
 use crate::slot::{At, Slot};
 use crate::tree::Value;
 
-/// Name of the service that takes all packets that no other service takes.
+/// Name of the service that handles all packets that match no other service.
 const DEFAULT: &str = "default";
 
-/// How long a preferred host may wait.
+/// The valid range for `preempt_delay`.
 const PREEMPT_DELAY: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3600);
 
-/// Parts of the definition that services refer to.
+/// The parts of the config that services refer to.
 pub(super) struct Context<'a> {
     pub(super) vips: &'a [At<IpAddr>],
     pub(super) hosts: &'a Hosts,
-    /// Affinity of services that have none of their own.
+    /// The affinity for services that do not set their own.
     pub(super) affinity: Affinity,
 }
 
-/// Ports, protocols and marks of earlier services.
+/// The ports, protocols and firewall marks already used by earlier services.
 #[derive(Default)]
 struct Taken {
     ports: Vec<TakenPort>,
-    /// Protocols without ports: the service, the protocol, and the VIPs on which it is taken.
+    /// Portless protocols in use, as tuples of service name, protocol and VIPs.
     portless: Vec<(String, At<Portless>, Vec<IpAddr>)>,
-    /// Firewall marks, with their lines.
+    /// Maps each firewall mark to the line where it is set.
     marks: HashMap<u32, usize>,
 }
 
-/// A port range that a service has taken.
+/// A port range that is in use by a service.
 struct TakenPort {
     service: String,
     protocol: Protocol,
     range: At<PortRange>,
-    /// VIPs on which the range is taken; empty: all.
+    /// The VIPs on which the range is in use. An empty list means all VIPs.
     vips: Vec<IpAddr>,
 }
 
-/// The services that could be read.
+/// The services that were parsed successfully.
 #[derive(Default)]
 pub(super) struct Services {
     pub(super) services: Vec<Service>,
-    /// Place of each service in the list of the file.
+    /// The index of each service in the file's list.
     pub(super) places: Vec<usize>,
-    /// Whether every service could be read.
+    /// Whether every service was parsed successfully.
     pub(super) whole: bool,
 }
 
 impl Services {
-    /// No services, as in a definition without the key.
+    /// Returns the empty result, used when the config has no `services` key.
     pub(super) fn none() -> Self {
         Services { whole: true, ..Services::default() }
     }
 }
 
-/// Reads `services`. An empty list is read as an absent key.
+/// Reads `services`. An empty list is treated like a missing key.
 pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Services {
     if matches!(&slot.node.value, Value::List(items) if items.is_empty()) {
         return Services::none();
@@ -200,7 +200,8 @@ fn preempt_delay(slot: &Slot<'_>, preempt: Option<bool>, sink: &mut Sink) -> Opt
     slot.duration(PREEMPT_DELAY, sink)
 }
 
-/// Reads the VIPs of a service, in the order of the top-level `vips`. A list of all of them is read as an empty one.
+/// Reads the VIPs of a service, in the order of the top-level `vips`. A list of all VIPs is normalised to an empty
+/// list.
 fn vips(slot: &Slot<'_>, shared: &[At<IpAddr>], sink: &mut Sink) -> Option<Vec<IpAddr>> {
     let entries = slot.list("one of the cluster's VIPs, without a prefix length", MAX_VIPS, sink)?;
     let mut lines: HashMap<IpAddr, usize> = HashMap::new();
@@ -228,7 +229,7 @@ fn vips(slot: &Slot<'_>, shared: &[At<IpAddr>], sink: &mut Sink) -> Option<Vec<I
     Some(shared.iter().map(|shared| shared.value).filter(|vip| lines.contains_key(vip)).collect())
 }
 
-/// Rejects keys that `default` cannot have, because it takes the packets that are left over.
+/// Rejects the keys that `default` cannot have, because it handles all remaining traffic.
 fn takes_the_rest(fields: &Fields<'_>, sink: &mut Sink) {
     for key in ["ports", "protocols", "vips"] {
         if let Some(slot) = fields.get(key) {
@@ -237,7 +238,7 @@ fn takes_the_rest(fields: &Fields<'_>, sink: &mut Sink) {
     }
 }
 
-/// Protocols with ports, and those without, each with its place.
+/// The protocols with ports, and the portless protocols with their positions in the file.
 type Protocols = (Vec<Protocol>, Vec<At<Portless>>);
 
 fn transport(fields: &Fields<'_>, sink: &mut Sink) -> (Vec<At<PortRange>>, Protocols) {
@@ -303,7 +304,7 @@ fn unsupported(protocol: &str) -> Option<&'static str> {
     }
 }
 
-/// The same of protocols without ports.
+/// Reserves portless protocols for a service and reports any that another service already uses.
 fn take_portless(
     name: Option<&str>,
     portless: &[At<Portless>],
@@ -325,13 +326,13 @@ fn take_portless(
     }
 }
 
-/// Whether two services have a VIP in common; an empty list is all.
+/// Whether two services have a VIP in common. An empty list means all VIPs.
 fn meet(vips: &[IpAddr], other: &[IpAddr]) -> bool {
     vips.is_empty() || other.is_empty() || vips.iter().any(|vip| other.contains(vip))
 }
 
-/// Takes ports for a service, and reports those that another service has: a port of one protocol on one address belongs to one
-/// service.
+/// Reserves ports for a service and reports any that another service already uses. Each combination of address,
+/// protocol and port belongs to only one service.
 fn take(
     name: Option<&str>,
     ports: &[At<PortRange>],

@@ -1,22 +1,22 @@
-//! Parts of the definition that `backends` must agree with.
+//! The parts of the config that `backends` is validated against.
 
 use std::net::{IpAddr, SocketAddr};
 
 use crate::address::fault;
 use crate::slot::At;
 
-/// Addresses of the definition that `backends` refers to.
+/// The addresses from the rest of the config that `backends` is validated against.
 pub(super) struct Context<'a> {
-    /// All shared addresses.
+    /// All VIPs of the cluster.
     pub(super) vips: &'a [At<IpAddr>],
-    /// VIPs of the service; empty: all.
+    /// The service's VIPs. An empty list means all VIPs.
     pub(super) served: &'a [IpAddr],
     /// Gossip addresses of the hosts.
     pub(super) gossip: &'a [At<SocketAddr>],
 }
 
 impl Context<'_> {
-    /// Whether the service has a VIP of the same family, as far as that is known.
+    /// Whether the service has a VIP in the same address family. Returns true if the VIPs are unknown.
     pub(super) fn has_family_of(&self, address: IpAddr) -> bool {
         let same = |vip: &IpAddr| vip.is_ipv4() == address.is_ipv4();
         if self.served.is_empty() {
@@ -26,7 +26,7 @@ impl Context<'_> {
         }
     }
 
-    /// Present use of an address that must be unused; `None` if it is free.
+    /// Describes why an address is not available, or returns `None` if it is free.
     pub(super) fn taken(&self, address: IpAddr) -> Option<String> {
         let vip = self.vips.iter().find(|vip| vip.value == address);
         let host = self.gossip.iter().find(|host| host.value.ip() == address);
@@ -36,7 +36,7 @@ impl Context<'_> {
             .or_else(|| host.map(|host| format!("the gossip address of a host (line {})", host.at.line)))
     }
 
-    /// Name for messages of the addresses that [`Self::has_family_of`] compares, for use after "no".
+    /// Returns the term for the addresses that [`Self::has_family_of`] compares, for use after "no" in error messages.
     pub(super) fn which_vips(&self) -> &'static str {
         if self.served.is_empty() { "VIP" } else { "VIP of the service" }
     }

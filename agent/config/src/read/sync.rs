@@ -1,4 +1,4 @@
-//! Synchronisation of connections between directors.
+//! Parses the settings for connection synchronisation between directors.
 
 use crate::fields::Fields;
 use crate::model::ConnectionSync;
@@ -11,7 +11,7 @@ use crate::slot::Slot;
 pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<ConnectionSync> {
     let fields = Fields::open(slot, &schema::SYNC, sink)?;
     let interface = fields.get("interface").and_then(|slot| name::interface(slot, sink));
-    // 0 stands for all groups in the kernel.
+    // The kernel treats ID 0 as matching all groups.
     let id = fields.get("id").and_then(|slot| slot.number(1..=u32::from(u8::MAX), sink));
     Some(ConnectionSync { interface: interface?, id: u8::try_from(id?).ok()? })
 }

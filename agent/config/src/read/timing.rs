@@ -1,4 +1,4 @@
-//! Heartbeat, lease, drain.
+//! Parses the heartbeat interval, lease duration and drain timeout.
 
 use std::time::Duration;
 
@@ -13,9 +13,10 @@ use crate::slot::Slot;
 const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
 const HEARTBEAT_MAX: Duration = Duration::from_secs(10);
 const LEASE_MAX: Duration = Duration::from_secs(60);
-/// Fewest heartbeats of a lease: only four lost heartbeats in a row, not one, may make a living host look dead.
+/// Minimum lease duration, in heartbeats. It must take four consecutive lost heartbeats, not just one, for a live host
+/// to appear down.
 const LEASE_HEARTBEATS: u32 = 5;
-/// Heartbeats of a lease by default.
+/// Default lease duration, in heartbeats.
 const USUAL: u32 = 8;
 const DRAIN_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -27,7 +28,7 @@ pub(super) fn read(slot: Option<&Slot<'_>>, sink: &mut Sink) -> Option<Timing> {
     let (heartbeat, lease) = (timing.get("heartbeat"), timing.get("lease"));
     let heartbeat_value =
         optional(heartbeat, None, |slot| slot.duration(HEARTBEAT_MIN..=HEARTBEAT_MAX, sink).map(Some));
-    // The lower bound follows from the heartbeat and is reported with its reason.
+    // The lower bound depends on the heartbeat, so it is checked below with its own explanation.
     let lease_value = optional(lease, None, |slot| slot.duration(Duration::ZERO..=LEASE_MAX, sink).map(Some));
     let drain_timeout = optional(timing.get("drain_timeout"), default.drain_timeout, |slot| {
         slot.duration(Duration::ZERO..=DRAIN_MAX, sink)
@@ -43,7 +44,8 @@ pub(super) fn read(slot: Option<&Slot<'_>>, sink: &mut Sink) -> Option<Timing> {
     Some(Timing { heartbeat: heartbeat_value, lease: lease_value, drain_timeout: drain_timeout? })
 }
 
-/// Returns the heartbeat and the lease. A missing one gets its default, or follows from the other if the default does not fit.
+/// Returns the heartbeat and the lease. A missing value gets its default, or is derived from the other value if the
+/// default is incompatible with it.
 fn fitting(heartbeat: Option<Duration>, lease: Option<Duration>, default: &Timing) -> (Duration, Duration) {
     let fits = |heartbeat: Duration, lease: Duration| heartbeat * LEASE_HEARTBEATS <= lease;
     match (heartbeat, lease) {

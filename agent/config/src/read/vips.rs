@@ -44,7 +44,8 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> (Vec<At<IpAddr>>, BTreeM
     (vips, prefixes)
 }
 
-/// Reads an address with an optional prefix length. A host prefix is read as none, so that both spellings print the same.
+/// Reads an address with an optional prefix length. A host prefix is normalised to `None`, so that both spellings print
+/// the same.
 fn with_prefix(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Option<u8>)> {
     let text = entry.text(sink)?;
     let parts = text.split_once('/').and_then(|(address, length)| Some((address.parse().ok()?, length)));
@@ -71,7 +72,7 @@ fn with_prefix(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Option<u8>)
     Some((vip, Some(length).filter(|length| *length < bits(vip))))
 }
 
-/// Reports VIPs that are a host's own address: that host would then answer for the VIP alone, or not at all.
+/// Reports VIPs that are also a host's own address. Such a host would either answer for the VIP alone or not at all.
 pub(super) fn apart_from_hosts(vips: &[At<IpAddr>], gossip: &[At<SocketAddr>], sink: &mut Sink) {
     for vip in vips {
         if let Some(host) = gossip.iter().find(|host| host.value.ip() == vip.value) {

@@ -1,4 +1,4 @@
-//! Helpers for tests of correct definitions.
+//! Helpers for tests of valid configs.
 
 use onemac_config::{Definition, parse};
 
