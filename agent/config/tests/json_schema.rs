@@ -1,4 +1,5 @@
-//! The JSON Schema agrees with the parser. `properties.rs` also validates randomly generated configs against it.
+//! Checks that the JSON Schema agrees with the parser. `properties.rs` also validates randomly generated configs
+//! against it.
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
@@ -44,7 +45,7 @@ fn examples_are_valid() {
     }
 }
 
-/// A new key fails this test until the sample has it, which puts it under the next test.
+/// Adding a key makes this test fail until the sample uses it, which ensures that the next test covers the key.
 #[test]
 fn sample_uses_every_key() {
     let sample = to_json(EVERY_KEY);
@@ -61,7 +62,7 @@ fn sample_uses_every_key() {
 #[test]
 fn schema_and_parser_agree_on_changed_values() {
     let sample = to_json(EVERY_KEY);
-    // One config for each service keeps the number of parsed bytes small.
+    // Use a separate config for each service to keep the amount of parsing small.
     for service in sample["services"].as_array().unwrap() {
         let mut config = sample.clone();
         config["services"] = json!([service]);
@@ -101,7 +102,7 @@ fn compare_at(config: &Value, at: &str) {
     for value in &wrong {
         assert_eq!((accepts(&with(value)), parses(&with(value))), (false, false), "{at} = {value}");
     }
-    // A key that the schema requires is one that the parser requires.
+    // Any key that the schema requires must also be required by the parser.
     let (parent, key) = at.rsplit_once('/').unwrap();
     let mut without = config.clone();
     without.pointer_mut(parent).unwrap().as_object_mut().map(|object| object.remove(key));

@@ -1,12 +1,12 @@
-//! Gaps of correct definitions, of which `onemac check` tells.
+//! Tests the warnings that `onemac check` prints for valid configs.
 
 mod common;
 
 use common::{TWO_HOSTS, accept};
 
-/// The advice of `check` for services, each by its name.
+/// Verifies the advice that `check` gives for each service.
 #[test]
-fn ports_without_their_companions_are_told() {
+fn warns_about_missing_companion_ports() {
     let told = |services: &str| {
         let definition = accept(&format!("{TWO_HOSTS}services: [{services}]\n"));
         let told = definition.companions().into_iter().map(|it| format!("{}: {}", it.service, it.advice));
@@ -36,7 +36,7 @@ fn ports_without_their_companions_are_told() {
 }
 
 #[test]
-fn services_that_nobody_checks_are_told_in_one_note() {
+fn unchecked_services_share_one_warning() {
     let told = |services: &str| {
         let definition = accept(&format!("{TWO_HOSTS}services: [{services}]\n"));
         definition.notes().into_iter().map(|note| note.what).collect::<Vec<_>>()
@@ -57,7 +57,7 @@ fn services_that_nobody_checks_are_told_in_one_note() {
 }
 
 #[test]
-fn a_router_without_a_check_of_its_way_out_is_told() {
+fn warns_about_router_without_uplink_check() {
     let told = |more: &str| {
         let notes = accept(&format!("{TWO_HOSTS}router: true\n{more}")).notes();
         notes.into_iter().map(|note| note.advice).collect::<Vec<_>>()
@@ -74,7 +74,7 @@ fn a_router_without_a_check_of_its_way_out_is_told() {
 }
 
 #[test]
-fn more_slices_than_were_tried_are_told() {
+fn warns_about_too_many_slices() {
     let advice = |services: u16, slices: u32| {
         let service = |n| format!("  - {{ name: s{n}, ports: [{}] }}\n", 10_000 + n);
         let services: String = (0..services).map(service).collect();
@@ -87,7 +87,7 @@ fn more_slices_than_were_tried_are_told() {
 }
 
 #[test]
-fn more_real_servers_than_were_tried_are_told() {
+fn warns_about_too_many_real_servers() {
     let is_told = |each: u8| {
         let servers: Vec<String> = (1..=each).map(|n| format!("{{ address: 10.0.0.{n} }}")).collect();
         let backends = format!("{{ method: direct, servers: [{}] }}", servers.join(", "));
@@ -104,7 +104,7 @@ fn majority_with_two_hosts_suggests_a_witness() {
     let note = |text: String| accept(&text).notes().into_iter().find(|note| note.advice.contains("witness"));
     let pair = format!("partition: majority\n{TWO_HOSTS}");
     assert!(note(pair.clone()).is_some_and(|note| note.what.contains("the loss of ns1")));
-    // The tie goes by name, not by the order in the file.
+    // The tie is broken by name, not by the order in the file.
     assert!(note(pair.replace("ns1", "ns3")).is_some_and(|note| note.what.contains("the loss of ns2")));
     let witness = "- { name: ns3, gossip: \"192.0.2.13:7946\", interface: eth0, weight: 0 }\n";
     assert_eq!(note(pair + witness), None);
@@ -112,7 +112,7 @@ fn majority_with_two_hosts_suggests_a_witness() {
 }
 
 #[test]
-fn signal_check_without_a_user_is_noted() {
+fn warns_about_signal_check_without_user() {
     let is_noted = |keys: &str| {
         let service = format!("services: [{{ name: web, ports: [80], check: {{ type: exec, {keys} }} }}]\n");
         accept(&format!("{TWO_HOSTS}{service}"))

@@ -1,4 +1,4 @@
-//! Printed definitions read back; and no text, however odd, panics or costs more than its budget.
+//! Property tests. Printed configs must round-trip, and no input may cause a panic or exceed the resource limits.
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
@@ -29,14 +29,14 @@ fn millis(range: std::ops::RangeInclusive<u64>) -> impl Strategy<Value = Duratio
 }
 
 fn address() -> impl Strategy<Value = IpAddr> {
-    // Outside of every range that has a meaning of its own.
+    // Avoid all special-purpose address ranges.
     let v4 = (0x0b00_0000_u32..0x7f00_0000).prop_map(|bits| IpAddr::V4(Ipv4Addr::from_bits(bits)));
     let v6 = any::<u64>()
         .prop_map(|low| IpAddr::V6(Ipv6Addr::from_bits((0x2001_0db8_u128 << 96) | u128::from(low))));
     prop_oneof![v4, v6]
 }
 
-/// Members: names and addresses unique, one family, weights not all zero.
+/// Generates hosts with unique names and addresses in a single family, and at least one non-zero weight.
 fn hosts() -> BoxedStrategy<Vec<Host>> {
     let host = ("[!-~&&[^/:@%\"\\\\*]]{1,15}", 1..=u16::MAX, 0..=100_u8);
     (btree_map("[a-z0-9]([a-z0-9-]{0,20}[a-z0-9])?(\\.[a-z0-9]{1,20})?", host, 1..9), any::<bool>())
@@ -177,7 +177,7 @@ fn server_address() -> impl Strategy<Value = ServerAddress> {
     prop_oneof![9 => address().prop_map(ServerAddress::Ip), 1 => Just(ServerAddress::Local)]
 }
 
-/// Real servers, each once; those that do not fit the VIPs are left out later.
+/// Generates distinct real servers. Those that are incompatible with the VIPs are filtered out later.
 fn servers() -> BoxedStrategy<Vec<Server>> {
     let own = option::weighted(0.2, check(true));
     let one = (option::of(1..=u16::MAX), any::<u16>(), 0..=0x7fff_ffff_u32, any::<u32>(), own);
@@ -270,13 +270,14 @@ fn backends(vips: Vec<IpAddr>) -> BoxedStrategy<Backends> {
         .boxed()
 }
 
-/// Some of the addresses in their order; an empty list if all are picked.
+/// Returns the picked addresses in their original order, or an empty list if all are picked.
 fn some_of(vips: &[IpAddr], picked: &[prop::sample::Index]) -> Vec<IpAddr> {
     let picked: BTreeSet<usize> = picked.iter().map(|index| index.index(vips.len())).collect();
     if picked.len() == vips.len() { Vec::new() } else { picked.into_iter().map(|i| vips[i]).collect() }
 }
 
-/// Gives services hosts of the definition: some, in any order, some with weights, never of weight 0 alone.
+/// Assigns each service a subset of the hosts in arbitrary order, some with weights, and never only hosts with weight
+/// 0.
 fn choose_hosts(
     services: &mut [Service],
     hosts: &[Host],
@@ -302,7 +303,7 @@ fn choose_hosts(
     }
 }
 
-/// Services whose port ranges are cut from one sorted set, so that none overlap.
+/// Generates services whose port ranges come from a single sorted set, so that they never overlap.
 fn services(vips: Vec<IpAddr>) -> BoxedStrategy<Vec<Service>> {
     let protocols = btree_set(keyword::<Protocol>(), 1..3);
     let words =
@@ -354,7 +355,7 @@ fn services(vips: Vec<IpAddr>) -> BoxedStrategy<Vec<Service>> {
             let mut marks = BTreeSet::new();
             for service in &mut services {
                 if let Some(backends) = &mut service.backends {
-                    // The backends were made to fit all VIPs.
+                    // The backends were generated for the full set of VIPs.
                     service.vips.clear();
                     backends.fwmark = backends.fwmark.filter(|mark| marks.insert(*mark));
                 }
@@ -399,7 +400,7 @@ fn timing() -> BoxedStrategy<Timing> {
         .boxed()
 }
 
-/// Keys of the top level that do not depend on others.
+/// Top-level keys that are independent of all others.
 type Extras = (Option<Metrics>, Xdp, Vec<String>, Option<ConnectionSync>, Option<IpvsTimeouts>);
 
 fn extras() -> BoxedStrategy<Extras> {
@@ -417,7 +418,7 @@ fn extras() -> BoxedStrategy<Extras> {
     (metrics, keyword::<Xdp>(), prop_oneof![Just(Vec::new()), command()], sync, timeouts).boxed()
 }
 
-/// A prefix length that is valid for this VIP, for about half of the values of `choice`.
+/// Returns a valid prefix length for this VIP for about half of the values of `choice`, and `None` for the rest.
 fn prefix(vip: IpAddr, choice: u32) -> Option<(IpAddr, u8)> {
     (choice > 256).then_some((vip, if vip.is_ipv4() { 31 } else { 64 }))
 }
@@ -467,13 +468,13 @@ fn definition() -> impl Strategy<Value = Definition> {
         })
 }
 
-/// The contract's example, as a base for mutations.
+/// The specification's example, used as a base for mutations.
 const CONTRACT: &str = include_str!("contract.yaml");
 
 proptest! {
     #[test]
-    fn what_is_printed_reads_back(mut definition in definition()) {
-        // Parts that are right by themselves may contradict each other.
+    fn printed_config_round_trips(mut definition in definition()) {
+        // Settings that are valid on their own may conflict with each other.
         while let Some((key, _)) = definition.contradictions().into_iter().next() {
             let service = key.strip_prefix("services[").and_then(|key| key.split_once(']'));
             match (&*key, service) {
@@ -493,12 +494,12 @@ proptest! {
     }
 
     #[test]
-    fn any_text_gives_a_definition_or_problems(text in "\\PC{0,300}|[ -~\n\t]{0,300}") {
+    fn arbitrary_text_does_not_panic(text in "\\PC{0,300}|[ -~\n\t]{0,300}") {
         well_told(&text);
     }
 
     #[test]
-    fn yaml_like_soup_gives_a_definition_or_problems(
+    fn random_yaml_tokens_do_not_panic(
         tokens in vec(select(vec![
             "cluster", "vips", "hosts", "services", "timing", ": ", "- ", "\n", "\n  ", "\n    ", "[", "]",
             "{", "}", ", ", "&a ", "*a", "!!str ", "\"", "'", "|", ">", "? ", "~", "192.0.2.1", "::1", "#",
@@ -509,7 +510,7 @@ proptest! {
     }
 
     #[test]
-    fn a_spoilt_definition_gives_a_definition_or_problems(
+    fn mutated_config_does_not_panic(
         cuts in vec((any::<prop::sample::Index>(), 0..20_usize, "[ -~\n\t\u{fc}]{0,8}"), 1..4)
     ) {
         let mut text: Vec<char> = CONTRACT.chars().collect();
@@ -522,9 +523,9 @@ proptest! {
     }
 }
 
-/// A line pasted twice is a repeated key, name, address or port, and reported as such.
+/// Duplicating a line repeats a key, name, address or port, which must be reported as an error.
 #[test]
-fn a_repeated_line_is_told() {
+fn rejects_duplicated_lines() {
     for i in 0..CONTRACT.lines().count() {
         let mut lines: Vec<&str> = CONTRACT.lines().collect();
         lines.insert(i, lines[i]);
@@ -532,7 +533,7 @@ fn a_repeated_line_is_told() {
     }
 }
 
-/// Parses and checks that each problem points into the file and that its text is fit for a terminal.
+/// Parses the text and asserts that every problem points into the file and is safe to print on a terminal.
 fn well_told(text: &str) {
     let Err(problems) = parse("f", text) else { return };
     assert!(problems.len() > 0);
@@ -550,10 +551,11 @@ fn well_told(text: &str) {
     assert!(!told.chars().any(|c| c.is_control() && c != '\n'), "{told:?}");
 }
 
-/// Inputs made to cost much. The limits are on counts, not on the clock: the text's size, the nodes with aliases written out, the
-/// nesting. Without them each of these inputs takes minutes or the stack.
+/// Tests inputs that are designed to be expensive. The limits apply to the text size, the number of nodes after alias
+/// expansion and the nesting depth, rather than to time. Without them, each input would take minutes or overflow the
+/// stack.
 #[test]
-fn bombs_end_at_their_budget() {
+fn yaml_bombs_hit_resource_limits() {
     let mut bombs: BTreeMap<&str, String> = BTreeMap::new();
     let levels = |last: char| -> String {
         ('b'..=last)
@@ -591,9 +593,9 @@ fn bombs_end_at_their_budget() {
     }
 }
 
-/// The largest texts that are within every budget are read to their end.
+/// Very large inputs that stay within all limits are parsed completely.
 #[test]
-fn large_and_wrong_is_told_in_full() {
+fn large_invalid_input_is_fully_reported() {
     let keys: String = (0..30_000).map(|i| format!("key{i}: x\n")).collect();
     assert_eq!(
         parse("f", &keys).unwrap_err().len(),

@@ -1,7 +1,7 @@
-//! Turns LVS's virtual services into onemac's services, and writes the definition around them.
+//! Converts LVS virtual services to onemac services and builds the rest of the config around them.
 //!
-//! LVS has one virtual service for each address, protocol and port. A onemac service may have several of each, so equal ones
-//! are merged. Every setting without a counterpart gets a note: nothing is left out in silence.
+//! LVS has one virtual service per address, protocol and port. A onemac service can have several of each, so equivalent
+//! virtual services are merged. Every setting without an equivalent gets a note, so nothing is dropped silently.
 
 mod backends;
 mod held;
@@ -25,37 +25,38 @@ use crate::notes::{Faults, Note};
 use merge::Draft;
 use reach::Taken;
 
-/// Contents of a source file, not yet a definition.
+/// The parsed contents of a source file, before conversion to a config.
 #[derive(Default)]
 pub(crate) struct Source {
-    /// The program that the file belongs to.
+    /// The name of the software that the file configures.
     pub(crate) program: &'static str,
     pub(crate) services: Vec<Virtual>,
     /// VIPs, with or without a virtual service.
     pub(crate) vips: Vec<(usize, IpAddr)>,
     /// Prefix lengths of the VIPs that come with a route to their subnet.
     pub(crate) prefixes: HashMap<IpAddr, u8>,
-    /// VIPs that this cluster cannot have; a note says why.
+    /// VIPs that this cluster cannot serve. A note gives the reason for each.
     pub(crate) elsewhere: HashSet<IpAddr>,
-    /// Addresses through which real servers answer directors that translate: line, address, device.
+    /// The gateway addresses through which real servers reply to NAT directors, as tuples of line, address and
+    /// interface.
     pub(crate) gateways: Vec<(usize, IpAddr, String)>,
-    /// The known machines that forward; the owner of the file first.
+    /// The known directors, starting with the one that the file belongs to.
     pub(crate) directors: Vec<Director>,
-    /// Assignment of addresses to machines.
+    /// The groups of VIPs, with the rules for which host holds each group.
     pub(crate) holdings: Vec<Holding>,
-    /// The device on which clients arrive, where it is known.
+    /// The interface on which client traffic arrives, if known.
     pub(crate) interface: Option<String>,
-    /// Distance of the gossip port from the usual one, for a further agent of the hosts.
+    /// Offset from the default gossip port, used when the hosts run an additional instance.
     pub(crate) port_offset: u16,
     pub(crate) general: General,
-    /// Settings that are not in the file, for the operator to fill in.
+    /// Settings that are missing from the file and that the operator has to fill in.
     pub(crate) asked: Vec<Note>,
     pub(crate) lost: Vec<Note>,
     pub(crate) unknown: Vec<Note>,
 }
 
 impl Source {
-    /// Adds a value to fill in, unless the same note exists for another line.
+    /// Adds a note about a value to fill in, unless the same note already exists for another line.
     pub(crate) fn ask_once(&mut self, note: Note) {
         if !self.asked.iter().any(|asked| asked.what == note.what) {
             self.asked.push(note);
@@ -67,35 +68,35 @@ impl Source {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Director {
     pub(crate) name: Option<String>,
-    /// `None`: the file does not say the address.
+    /// The host's address, or `None` if the file does not specify it.
     pub(crate) address: Option<IpAddr>,
-    /// The interface on which its clients arrive, if its own file was read.
+    /// The interface on which its client traffic arrives, if this host's own file was read.
     pub(crate) interface: Option<String>,
 }
 
-/// Addresses that only one machine has at a time.
+/// A group of VIPs that only one host holds at a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Holding {
     pub(crate) line: usize,
     pub(crate) name: String,
-    /// Line of the group of holdings that move together.
+    /// The line of the sync group, if these VIPs fail over together with others.
     pub(crate) group: Option<usize>,
     pub(crate) addresses: Vec<IpAddr>,
     /// Indices of the hosts, most preferred first.
     pub(crate) order: Vec<usize>,
-    /// Whether a preferred machine takes the addresses back when it returns, and how long it waits before.
+    /// Whether a preferred host takes the VIPs back when it recovers, and after what delay.
     pub(crate) preempt: bool,
     pub(crate) delay: Option<Duration>,
-    /// Check that decides whether a machine may have the addresses.
+    /// The health check that determines whether a host may hold the VIPs.
     pub(crate) check: Option<Check>,
-    /// Whether the addresses have a host while that check fails everywhere.
+    /// Whether the VIPs are still served while that check fails on every host.
     pub(crate) all_failed: AllFailed,
-    /// What had to be guessed about these rules. It only matters if a service uses them.
+    /// Notes about what had to be guessed for these rules. They only matter if a service uses the rules.
     pub(crate) unknown: Vec<Note>,
 }
 
 impl Holding {
-    /// Whether the service is on one of these addresses. `vips` are all of the cluster's.
+    /// Whether the service uses one of these addresses. `vips` lists all VIPs of the cluster.
     fn covers(&self, service: &Service, vips: &[IpAddr]) -> bool {
         let own = if service.vips.is_empty() { vips } else { &service.vips };
         own.iter().any(|vip| self.addresses.contains(vip))
@@ -105,7 +106,7 @@ impl Holding {
 const ALL_DIRECTORS: &str = "`services`: every host is an active director. Ports of the VIP that have no virtual server are spread \
                              over the hosts too; to keep them on one host, add the service `{ name: default, mode: single }`";
 
-/// A service, and its line in the source.
+/// A service with its line number in the source file.
 type Built = (usize, Service);
 
 pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
@@ -177,7 +178,7 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
             is_used = true;
         }
         held::check_directors(holding, &vips, &mut built, &mut lost);
-        // On a router, and beside an active/standby virtual server, the remaining traffic stays with the master too.
+        // On a router, or alongside an active/standby virtual server, the remaining traffic also stays on the master.
         let keeps_rest = general.router || is_used;
         let is_balanced = |address: &mut IpAddr| by_mark || served.contains(address);
         let balanced = holding.addresses.extract_if(.., is_balanced).count();
@@ -256,13 +257,13 @@ fn address_of(service: &Virtual) -> Option<IpAddr> {
     }
 }
 
-/// Leaves out repeated virtual services, and those that another cluster has to serve.
+/// Drops duplicate virtual services and those that another cluster has to serve.
 fn each_once(services: Vec<Virtual>, elsewhere: &HashSet<IpAddr>, lost: &mut Vec<Note>) -> Vec<Virtual> {
     let mut first_lines: HashMap<Target, usize> = HashMap::new();
     let mut kept = Vec::new();
     for service in services {
         let key = match service.target {
-            // onemac has one service for each mark, for both families.
+            // onemac uses a single service per mark for both address families.
             Target::Mark { mark, .. } => Target::Mark { mark, ipv6: false },
             address @ Target::Address { .. } => address,
         };
@@ -286,7 +287,7 @@ fn each_once(services: Vec<Virtual>, elsewhere: &HashSet<IpAddr>, lost: &mut Vec
     kept
 }
 
-/// The services and the addresses that hosts can share, each address once.
+/// Returns the services whose address can be a VIP, and the deduplicated list of VIPs.
 fn usable(
     services: Vec<Virtual>,
     vips: Vec<(usize, IpAddr)>,
@@ -329,7 +330,8 @@ fn usable(
     (services, shared)
 }
 
-/// Services by firewall mark name no address. If the file has no other VIPs, adds a placeholder for each family.
+/// Adds a placeholder VIP for each address family if the file has no other VIPs, because firewall mark services do not
+/// specify an address.
 fn vip_for_marks(
     services: &[Virtual],
     names_vips: bool,
@@ -360,7 +362,8 @@ fn vip_for_marks(
     stand_ins
 }
 
-/// Asks for a `gateway`: with NAT, answers must pass the director that has the connection.
+/// Prompts the operator to add a `gateway`. With NAT, replies must pass through the director that tracks the
+/// connection.
 fn ask_for_gateways(built: &[Built], placeholders: &mut Vec<Note>) {
     let backends = built.iter().filter_map(|(_, service)| service.backends.as_ref());
     let without: Vec<&Backends> =
@@ -375,7 +378,7 @@ fn ask_for_gateways(built: &[Built], placeholders: &mut Vec<Note>) {
     }
 }
 
-/// Adds a note on each address on the servers' side that is no service's `gateway`.
+/// Adds a note for each address on the real servers' network that no service uses as its `gateway`.
 fn unused_gateways(built: &[Built], gateways: &[(usize, IpAddr, String)], lost: &mut Vec<Note>) {
     let used =
         built.iter().filter_map(|(_, service)| Some(service.backends.as_ref()?.gateway.as_ref()?.address));
@@ -389,7 +392,8 @@ fn unused_gateways(built: &[Built], gateways: &[(usize, IpAddr, String)], lost: 
     }
 }
 
-/// Asks about the addresses of virtual services that are not among the `named` shared ones, if the file names any.
+/// Adds a note for each virtual service address that is not among the `named` VIPs. Does nothing if the file lists no
+/// VIPs.
 fn ask_for_unnamed(services: &[Virtual], mut named: HashSet<IpAddr>, placeholders: &mut Vec<Note>) {
     if named.is_empty() {
         return;

@@ -12,14 +12,14 @@ use onemac_config::{
 use crate::lvs::{RealServer, Target, Virtual};
 use crate::notes::Note;
 
-/// Longest persistence that a definition allows.
+/// The longest persistence timeout that a config allows.
 const PERSISTENCE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Surroundings of the real servers: VIPs, the hosts' own if all are known, and the servers' gateways with line and
-/// device.
+/// The addresses needed to convert real servers: the VIPs, the hosts' own addresses (if all are known), and the
+/// servers' gateways with their line and interface.
 pub(super) type Surroundings<'a> = (&'a [IpAddr], &'a [IpAddr], &'a [(usize, IpAddr, String)]);
 
-/// The backends of a service; `None`, with a note, if no server is left.
+/// Converts the backends of a service. Returns `None` and adds a note if no server can be imported.
 pub(super) fn backends(
     service: &Virtual,
     (vips, hosts, gateways): Surroundings<'_>,
@@ -126,8 +126,8 @@ pub(super) fn backends(
     })
 }
 
-/// If every director is a server too, each serves its own clients: `local` replaces all of them, with the sum of their
-/// weights. Returns the scheduler.
+/// Handles directors that are also real servers, and returns the scheduler to use. If every director is a real server,
+/// each serves its own clients, so they are replaced by a single `local` server with the sum of their weights.
 fn directors_among(
     servers: &mut Vec<Server>,
     hosts: &[IpAddr],
@@ -144,7 +144,7 @@ fn directors_among(
         let at = servers.iter().position(is_host).unwrap_or(0);
         servers[at] = Server { address: ServerAddress::Local, weight, ..first.clone() };
         servers.retain(|server| !is_host(server));
-        // With a single server there is no choice.
+        // The scheduler does not matter if there is only one server.
         return if servers.len() == 1 && counts { Scheduler::Wrr } else { service.scheduler };
     }
     if method == Method::Tunnel || method == Method::Direct && counts {
@@ -161,11 +161,11 @@ fn directors_among(
     service.scheduler
 }
 
-/// The method of most servers; on a tie the first one.
+/// Returns the forwarding method that most servers use, preferring the first one on a tie.
 fn way(servers: &[RealServer]) -> (Method, Tunnel) {
     let ways = || servers.iter().map(|server| (server.method, server.tunnel));
     let count = |way: &(Method, Tunnel)| ways().filter(|other| other == way).count();
-    // On a tie `max_by_key` returns the last one.
+    // Iterate in reverse, because `max_by_key` returns the last element on a tie.
     ways().rev().max_by_key(count).unwrap_or((Method::Nat, Tunnel::Ipip))
 }
 
@@ -177,7 +177,8 @@ fn told((method, tunnel): (Method, Tunnel)) -> String {
     }
 }
 
-/// LVS serves a client on the director itself if the real server has one of the director's addresses.
+/// Converts a real server's address. LVS serves clients locally if the real server has one of the director's own
+/// addresses.
 fn place(address: IpAddr, vips: &[IpAddr]) -> Result<ServerAddress, &'static str> {
     if vips.contains(&address) || address.is_loopback() || address.is_unspecified() {
         return Ok(ServerAddress::Local);
@@ -236,13 +237,13 @@ fn netmask(service: &Virtual, tell: &mut impl FnMut(String)) -> Option<Netmask> 
     Some(mask)
 }
 
-/// The quorum: a number of servers if that says the same.
+/// Converts the quorum, expressing it as a number of servers where that is equivalent.
 fn quorum(service: &Virtual, servers: &[Server]) -> Quorum {
     let (weight, hysteresis) = service.quorum;
     let least = u16::try_from(weight).ok().filter(|least| usize::from(*least) <= servers.len());
     match least.filter(|least| *least <= 1 || servers.iter().all(|server| server.weight == 1)) {
         Some(least) if hysteresis == 0 => Quorum::Servers(least.max(1)),
-        // More than the weight would not differ from it when servers fail.
+        // Cap the hysteresis. A value above the weight would behave no differently when servers fail.
         _ => Quorum::Weight { weight, hysteresis: hysteresis.min(weight.saturating_sub(1)) },
     }
 }

@@ -12,7 +12,8 @@ use super::text::Host;
 use super::{Built, Holding};
 use crate::notes::Note;
 
-/// Reduces the holdings to the addresses in `vips`, each address once, and merges the holdings of a sync group.
+/// Restricts the VIP groups to the addresses in `vips`, removes duplicate addresses, and merges the members of each
+/// sync group.
 pub(super) fn together(holdings: Vec<Holding>, vips: &[IpAddr], lost: &mut Vec<Note>) -> Vec<Holding> {
     let mut joined: Vec<Holding> = Vec::new();
     let mut known = HashSet::new();
@@ -68,7 +69,8 @@ pub(super) fn serve_on_master(
     }
 }
 
-/// Gives the holding's check to the virtual servers on its VIPs, where it decides whether a host may act as director.
+/// Applies a VIP group's check to the virtual servers on its VIPs, where it determines whether a host may act as
+/// director.
 pub(super) fn check_directors(holding: &Holding, vips: &[IpAddr], built: &mut [Built], lost: &mut Vec<Note>) {
     let Some(check) = &holding.check else { return };
     for (_, service) in built {
@@ -93,7 +95,8 @@ pub(super) fn check_directors(holding: &Holding, vips: &[IpAddr], built: &mut [B
     }
 }
 
-/// The services for VIPs without virtual servers: one if all holdings follow the same rules, otherwise one for each.
+/// Builds the services for VIPs without virtual servers: a single one if all VIP groups follow the same rules, and
+/// otherwise one per group.
 pub(super) fn services(
     holdings: &[Holding],
     hosts: &[Host],
@@ -128,7 +131,7 @@ pub(super) fn services(
             lost.push(Note::new(other.line, what));
             Service { follows: Some(built[0].1.name.clone()), ..Service::default() }
         } else {
-            // What remains is neither TCP nor UDP.
+            // The remaining traffic is neither TCP nor UDP.
             Service { mode: Mode::Single, ..Service::default() }
         }
     } else if first.check.is_some() {

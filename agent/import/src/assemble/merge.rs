@@ -7,7 +7,7 @@ use onemac_config::{Backends, Protocol};
 
 use crate::lvs::{Target, Virtual};
 
-/// A service in the making.
+/// A service under construction.
 #[derive(Clone, Debug)]
 pub(super) struct Draft {
     pub(super) line: usize,
@@ -16,7 +16,7 @@ pub(super) struct Draft {
     pub(super) backends: Backends,
 }
 
-/// The clients' packets that a service takes.
+/// The client traffic that a service matches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Reach {
     Port { port: u16, protocols: Vec<Protocol>, addresses: Vec<IpAddr> },
@@ -27,7 +27,7 @@ impl Draft {
     pub(super) fn new(service: &Virtual, backends: Backends) -> Self {
         let reach = match service.target {
             Target::Mark { mark, ipv6 } => {
-                // The port is that of the real servers, or of their check.
+                // Infer the port from the real servers, or else from their check.
                 let mut ports = service.servers.iter().map(|server| server.port.filter(|port| *port > 0));
                 let first = ports.next().flatten().filter(|first| ports.all(|port| port == Some(*first)));
                 let port = first.or(backends.check.as_ref().and_then(|check| check.port));
@@ -41,7 +41,7 @@ impl Draft {
     }
 }
 
-/// Merges first over protocols, then over addresses: nameservers at two addresses are one service.
+/// Merges by protocol first and then by address, so that, for example, nameservers on two addresses become one service.
 pub(super) fn merge(drafts: Vec<Draft>) -> Vec<Draft> {
     join(join(drafts, true), false)
 }
@@ -54,7 +54,8 @@ fn join(drafts: Vec<Draft>, protocols: bool) -> Vec<Draft> {
         let mut alike = draft.reach.clone();
         let mut own = (Vec::new(), Vec::new());
         match &mut alike {
-            // Port 0 means all ports without a service, which differ by address, so these are not merged.
+            // Port 0 means all ports that no other service uses. Those differ between addresses, so such services are
+            // not merged.
             Reach::Port { port: 1.., protocols: of, .. } if protocols => own.0 = std::mem::take(of),
             Reach::Port { port: 1.., addresses: of, .. } if !protocols => own.1 = std::mem::take(of),
             _ => {

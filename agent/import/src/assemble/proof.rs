@@ -1,12 +1,13 @@
-//! Makes sure that the printed definition passes `onemac check`. Each part is valid by itself, but a file may have invalid
-//! combinations, and values that the readers here do not check.
+//! Ensures that the generated config passes `onemac check`. Each part is valid on its own, but a source file may
+//! contain invalid combinations, or values that the importers do not validate.
 
 use onemac_config::{Problem, parse};
 
 use super::text::{Definition, Part};
 use crate::notes::{Faults, Note};
 
-/// Removes the parts that the definition's own parser refuses, with a note for each, until it accepts the text. Returns that.
+/// Removes the parts that the config parser rejects, adding a note for each, until the config is valid. Returns the
+/// final YAML.
 pub(super) fn prove(definition: &mut Definition, lost: &mut Vec<Note>) -> Result<String, Faults> {
     loop {
         let yaml = definition.text();
@@ -20,7 +21,7 @@ pub(super) fn prove(definition: &mut Definition, lost: &mut Vec<Note>) -> Result
                 }
             },
             Err(problems) => {
-                // The place in the definition is left out: the operator never sees that text.
+                // Omit the position, because the operator never sees this intermediate config.
                 let first = |problem: &Problem| {
                     let expected = problem.expected.as_ref().map(|expected| format!("; expected {expected}"));
                     (

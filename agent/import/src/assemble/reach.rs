@@ -1,4 +1,4 @@
-//! Gives each service a unique name, and packets that no other service takes.
+//! Gives each service a unique name, and traffic that does not overlap with any other service.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ pub(super) struct Taken {
     used: HashSet<u16>,
     stand_in_ports: Vec<u16>,
     marks: HashSet<u32>,
-    /// Ports of services by mark, and whether their clients use IPv6.
+    /// The ports of firewall mark services, and whether their clients use IPv6.
     marked: HashSet<(u16, bool)>,
     /// Placeholders for the addresses whose packets get a mark.
     stand_in_vips: Vec<IpAddr>,
@@ -47,14 +47,14 @@ impl Taken {
             marked: HashSet::new(),
             stand_in_vips,
         };
-        // Chosen first, since services for all remaining ports must leave them out.
+        // Choose these first, because services that cover all remaining ports must exclude them.
         let unknown = drafts.iter().filter(|draft| matches!(draft.reach, Reach::Mark { .. })).count();
         let free = (1..=u16::MAX).filter(|port| !taken.used.contains(port));
         taken.stand_in_ports = free.take(unknown).collect();
         taken
     }
 
-    /// A name of `[a-z0-9-]`, 1 to 32 characters, that no other service has.
+    /// Reserves a unique service name of 1 to 32 characters from `[a-z0-9-]`.
     pub(super) fn name(&mut self, wish: &str) -> String {
         let wish = label(wish);
         let numbered = (2..).map(|n| {
@@ -81,7 +81,8 @@ impl Taken {
         lost: &mut Vec<Note>,
     ) -> Option<Service> {
         let Draft { line, name, reach, backends } = draft;
-        // As in the source: while all real servers fail, clients get no answer, unless there is a sorry server.
+        // Preserve the original behaviour: if all real servers fail, clients get no reply unless there is a sorry
+        // server.
         let is_checked =
             backends.check.is_some() || backends.servers.iter().any(|server| server.check.is_some());
         let all_failed = match &backends.sorry {
@@ -112,7 +113,7 @@ impl Taken {
                     0 => "all-ports".to_owned(),
                     port => ports::service_name(port, &protocols),
                 });
-                // A client must reach the same server on all ports, which takes a mark.
+                // A client must reach the same server on all ports, which requires a firewall mark.
                 let fwmark = if port == 0 { self.free_mark() } else { None };
                 let served = vips.iter().copied().filter(|vip| addresses.contains(vip));
                 Some(Service {
@@ -127,7 +128,8 @@ impl Taken {
         }
     }
 
-    /// A service by mark. The packets that get the mark are not in the file; their port is likely that of the servers.
+    /// Builds a firewall mark service. The file does not say which packets get the mark, so the port is guessed from
+    /// the real servers.
     fn of_mark(
         &mut self,
         (line, name): (usize, Option<String>),
@@ -165,7 +167,7 @@ impl Taken {
         }
     }
 
-    /// The ports of an address that no service has.
+    /// Returns the port ranges of an address that no service uses.
     fn rest(&self, protocol: Protocol, address: IpAddr) -> Vec<PortRange> {
         let mut single = self.ports.get(&(protocol, address)).cloned().unwrap_or_default();
         single.extend(&self.stand_in_ports);
@@ -184,7 +186,7 @@ impl Taken {
     }
 }
 
-/// The real servers and their checks, where the service's own port needs no mention.
+/// Removes explicit ports from real servers and their checks where they equal the service's port.
 fn without_port(mut backends: Backends, port: u16) -> Backends {
     let own = backends.servers.iter_mut().filter_map(|server| server.check.as_mut());
     for check in own.chain(&mut backends.check) {
@@ -196,7 +198,7 @@ fn without_port(mut backends: Backends, port: u16) -> Backends {
     backends
 }
 
-/// A name of `[a-z0-9-]`, 1 to 32 characters, other than the reserved `default`.
+/// Converts a name to 1 to 32 characters from `[a-z0-9-]`, avoiding the reserved name `default`.
 fn label(wish: &str) -> String {
     let fit = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
     let label: String = wish.chars().map(fit).take(32).collect();

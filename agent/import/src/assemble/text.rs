@@ -1,4 +1,4 @@
-//! Writes the definition's text, with a comment on top that lists the placeholders to fill in.
+//! Renders the config as YAML, with a header comment that lists the placeholders to fill in.
 
 use std::collections::HashSet;
 use std::fmt::Write as _;
@@ -11,17 +11,17 @@ use crate::general::General;
 use crate::lvs::Virtual;
 use crate::notes::Note;
 
-/// The port on which agents listen for each other by convention.
+/// The conventional gossip port.
 const GOSSIP_PORT: u16 = 7946;
 
-/// A cluster host of the definition.
+/// A host in the generated config.
 pub(super) struct Host {
     pub(super) name: String,
     gossip: IpAddr,
     interface: String,
 }
 
-/// The directors of the source, or two placeholders.
+/// Returns the directors from the source as hosts, adding placeholders so that there are at least two.
 pub(super) fn hosts(
     directors: &[Director],
     interface: Option<&str>,
@@ -51,7 +51,7 @@ pub(super) fn hosts(
     let servers = services.iter().flat_map(|service| service.servers.iter().map(|server| server.address));
     let named = known.iter().filter_map(|director| director.address);
     let used: HashSet<IpAddr> = vips.iter().copied().chain(servers).chain(named).collect();
-    // Addresses for examples (RFC 5737).
+    // Use addresses that are reserved for documentation (RFC 5737).
     let mut free = (11..=254)
         .map(|last| IpAddr::V4(Ipv4Addr::new(192, 0, 2, last)))
         .chain((1..=254).map(|last| IpAddr::V4(Ipv4Addr::new(198, 51, 100, last))))
@@ -64,7 +64,7 @@ pub(super) fn hosts(
     known.into_iter().enumerate().map(&mut host).collect()
 }
 
-/// The director without a name or an address that a definition would refuse.
+/// Returns a copy of the director without any name or address that the config parser would reject.
 fn fit(director: &Director, vips: &[IpAddr]) -> Director {
     let fits = |c: char| if c.is_ascii_alphanumeric() || c == '.' { c } else { '-' };
     let name = director.name.as_ref().map(|name| name.chars().map(fits).take(63).collect::<String>());
@@ -86,7 +86,7 @@ fn is_device(name: &str) -> bool {
         && !["lo", "all", "default", ".", ".."].contains(&name)
 }
 
-/// A definition that is not printed yet.
+/// A generated config, before it is rendered as YAML.
 pub(super) struct Definition {
     pub(super) program: &'static str,
     /// The VIPs with their prefix lengths.
@@ -98,7 +98,7 @@ pub(super) struct Definition {
     pub(super) placeholders: Vec<Note>,
 }
 
-/// A part of a definition that can be removed.
+/// A removable part of the generated config.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Part {
     /// `sync` and `ipvs_timeouts`.
@@ -143,7 +143,7 @@ impl Definition {
         out
     }
 
-    /// The part to which a line of the text belongs; lines count from 1.
+    /// Returns the part that a 1-based line of the YAML belongs to.
     pub(super) fn part(&self, yaml: &str, line: usize) -> Option<Part> {
         let mut lines = yaml.lines().take(line);
         let before = lines.by_ref().take_while(|line| *line != "services:").last().unwrap_or_default();
@@ -155,7 +155,7 @@ impl Definition {
         Some(if last.trim_start().starts_with("check: ") { Part::Check(index) } else { Part::Service(index) })
     }
 
-    /// Removes a part; returns its line in the source and its description.
+    /// Removes a part and returns its line in the source file and its description.
     pub(super) fn take_out(&mut self, part: Part) -> Option<(Option<usize>, String)> {
         match part {
             Part::General => {
