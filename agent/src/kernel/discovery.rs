@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_frames_do_not_panic() {
+    fn damaged_frames_do_not_panic() {
         let vip: Ipv6Addr = "2001:db8::53".parse().unwrap();
         let mut advert = question(MINE, vip.into()).unwrap();
         advert[ETHERNET + IPV6] = Icmpv6Types::NeighborAdvert.0;
