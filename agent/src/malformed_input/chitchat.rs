@@ -115,7 +115,7 @@ async fn conversation() -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn corrupt_chitchat_messages_do_not_panic() {
+fn damaged_chitchat_messages_do_not_panic() {
     /// Number of messages to feed to one node before replacing it, since it remembers every host it hears about.
     const MESSAGES: u64 = 500;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

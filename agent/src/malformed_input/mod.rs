@@ -27,7 +27,7 @@ fn address(n: u8) -> SocketAddr {
 
 /// Feeds in correctly authenticated messages with garbage content, as an agent with corrupted memory might send.
 #[test]
-fn corrupt_reports_do_not_panic() {
+fn damaged_reports_do_not_panic() {
     /// Number of messages to feed to one agent before replacing it.
     const MESSAGES: u64 = 200;
     let samples = Samples::of(conversation());
@@ -46,7 +46,7 @@ fn corrupt_reports_do_not_panic() {
 }
 
 #[test]
-fn corrupt_datagrams_do_not_panic() {
+fn damaged_datagrams_do_not_panic() {
     // Use the first datagrams between two agents as samples.
     let [mut a, mut b] = [1, 2].map(|n| Authenticator::new(secrets().keys(), address(n), u64::from(n)));
     let hello = a.sign(address(2), Kind::Hello, b"");
@@ -60,7 +60,7 @@ fn corrupt_datagrams_do_not_panic() {
 }
 
 #[test]
-fn corrupt_peer_messages_do_not_panic() {
+fn damaged_peer_messages_do_not_panic() {
     let command = AdminCommand::Drain { service: Some("dns".into()) };
     let reply = PeerMessage::Reply { id: 7, result: Err("no".into()) };
     let connections = PeerMessage::Connections(Default::default());
@@ -72,7 +72,7 @@ fn corrupt_peer_messages_do_not_panic() {
 }
 
 #[test]
-fn corrupt_probes_do_not_panic() {
+fn damaged_probes_do_not_panic() {
     let keys = secrets().keys();
     let probe =
         Probe { host: "a".into(), incarnation: 7, sent_ms: 1 << 40, v6: true, number: Some(9) }.sign(&keys);
@@ -82,7 +82,7 @@ fn corrupt_probes_do_not_panic() {
 }
 
 #[test]
-fn corrupt_control_requests_do_not_panic() {
+fn damaged_control_requests_do_not_panic() {
     let samples = Samples::of([
         r#"{"host":"a","order":{"Drain":{"service":"dns"}}}"#,
         r#"{"service":null,"server":"10.0.0.1:80","command":{"Weight":7}}"#,
@@ -94,7 +94,7 @@ fn corrupt_control_requests_do_not_panic() {
 }
 
 #[test]
-fn corrupt_configs_do_not_panic() {
+fn damaged_configs_do_not_panic() {
     let samples = Samples::of([
         conversation::DEFINITION,
         include_str!("../../../examples/services.yaml"),
@@ -108,7 +108,7 @@ fn corrupt_configs_do_not_panic() {
 }
 
 #[test]
-fn corrupt_import_files_do_not_panic() {
+fn damaged_import_files_do_not_panic() {
     let ipvsadm = Samples::of([
         include_str!("../../import/tests/files/script.ipvsadm"),
         include_str!("../../import/tests/files/web.ipvsadm"),
@@ -124,7 +124,7 @@ fn corrupt_import_files_do_not_panic() {
 
 /// Corrupts the state that an agent saves for its next run, then runs an agent from it for a while.
 #[test]
-fn corrupt_checkpoints_do_not_panic() {
+fn damaged_checkpoints_do_not_panic() {
     let mut a = Host::new("a", 1);
     (0..60).for_each(|_| drop(a.wait(Duration::from_millis(50))));
     let kept = [a.agent.checkpoint(), a.agent.saved_checkpoint()];
@@ -144,7 +144,7 @@ fn corrupt_checkpoints_do_not_panic() {
 }
 
 #[test]
-fn corrupt_secret_files_do_not_panic() {
+fn damaged_secret_files_do_not_panic() {
     let [first, second, seed] = ["07", "08", "09"].map(|byte| byte.repeat(32));
     let samples = Samples::of([format!("# two\n{first}\n{second}\nseed {seed}\n")]);
     damage::hand_text("secret files", &samples, |text| drop(Secrets::parse(text)));
