@@ -1,4 +1,4 @@
-//! The loop: it waits, tells the agent what has happened, and carries out its decisions.
+//! The event loop. It waits for events, feeds them to the agent, and executes the agent's decisions.
 
 mod definition;
 mod inputs;
@@ -35,27 +35,27 @@ use crate::kernel::{Kernel, PathState};
 use crate::util::clock;
 use crate::util::error::Result;
 
-/// Limit of datagrams handled in one step.
+/// Maximum number of datagrams handled per loop iteration.
 const TURN: usize = 256;
 
-/// Time limit for finishing the recording when the agent ends.
+/// Maximum time to wait for the recording to be flushed on exit.
 const LAST_ENTRIES: Duration = Duration::from_secs(1);
 
-/// State in which an agent has ended.
+/// How the agent exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// The host serves nothing any more.
+    /// The host is no longer serving any traffic.
     HandedOver,
-    /// No host could take over: the kernel serves until its lease runs out, or an agent goes on.
+    /// No host could take over, so the kernel keeps serving until its lease expires or a new agent resumes.
     KernelServes,
 }
 
-/// The agent, and all that carries out its decisions.
+/// The agent's state machine, together with the I/O components that execute its decisions.
 pub struct Driver {
     pub agent: Agent,
     pub context: Context,
     pub kernel: Arc<Kernel>,
-    /// Last reported state of the packet path: the loop does not wait for its repair.
+    /// Last reported state of the packet path. The event loop does not wait for the path to be repaired.
     pub path: PathState,
     pub transports: Transports,
     pub probes: Probes,
@@ -68,7 +68,7 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Runs until the agent ends, or an error ends it.
+    /// Runs the event loop until the agent exits or a fatal error occurs.
     pub async fn drive(mut self, inputs: Inputs) -> Result<Ended> {
         let ended = self.run(inputs).await;
         self.files.recorder.finish(LAST_ENTRIES);
@@ -91,7 +91,7 @@ impl Driver {
             self.transports.follow_device(clock::now(), &self.path);
             tokio::select! {
                 () = inputs.alarm.wait(self.transports.due(clock::now(), &self.agent)) => {
-                    // A heartbeat acknowledges earlier messages, so these are read first.
+                    // Read pending messages first, so that the next heartbeat acknowledges them.
                     let heard = self.receive_frames();
                     match clock::now() >= self.agent.next_deadline() {
                         true => self.handle(Input::Tick),
@@ -130,12 +130,12 @@ impl Driver {
             }
             self.follow_up().await;
         }
-        // The last report is leaving through the socket's queue; the core no longer waits for it.
+        // Give the final report time to leave the socket's send queue, since the core does not wait for it.
         tokio::time::sleep(Duration::from_millis(20)).await;
         Ok(())
     }
 
-    /// Acts on a notice; breaks if the agent is to end at once.
+    /// Handles a notice. Returns `Break` if the agent must exit immediately.
     async fn take_notice(&mut self, notice: Notice, ends: &mut Ends) -> Result<ControlFlow<()>> {
         match notice {
             Notice::Body(body) => {
@@ -168,7 +168,8 @@ impl Driver {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Returns the time for the agent's next input. The agent learns first until when the kernel serves, if that is news.
+    /// Returns the timestamp for the agent's next input. If the kernel lease has been renewed since the last call, the
+    /// agent is notified of the new expiry first.
     fn now(&mut self) -> Time {
         if let Some(until) = self.kernel.netfilter.renewed() {
             self.house.counts.counted.renewals += 1;
@@ -182,13 +183,13 @@ impl Driver {
         self.agent.handle(now, input);
     }
 
-    /// Gives the agent the frames on the service wire; returns whether any was new.
+    /// Passes frames received on the service network to the agent. Returns whether any of them were new.
     fn receive_frames(&mut self) -> bool {
         let now = self.now();
         self.transports.receive_frames(now, &mut self.agent, self.context.definition.hosts.len() - 1)
     }
 
-    /// Gives the agent datagrams that came together, in one step.
+    /// Passes a batch of datagrams to the agent in a single step.
     fn receive(&mut self, datagrams: impl Iterator<Item = Incoming>, chitchat: &mpsc::Sender<Datagram>) {
         let mut messages = Vec::new();
         for datagram in datagrams {
@@ -196,7 +197,7 @@ impl Driver {
                 Incoming::Message(from, message) => messages.push((from, message)),
                 Incoming::Unauthenticated(host) => self.handle(Input::Unauthenticated { host }),
                 Incoming::PeerMessage(from, message) => self.take_peer_message(from, message),
-                // chitchat falling behind loses datagrams, as a network would.
+                // If chitchat falls behind, drop the datagram, as a network would.
                 Incoming::Chitchat(datagram) => drop(chitchat.try_send(datagram)),
             }
         }
@@ -205,7 +206,7 @@ impl Driver {
     }
 }
 
-/// Sleeps until this time; for ever if there is none.
+/// Sleeps until `due`, or forever if it is `None`.
 async fn until(due: Option<Time>) {
     match due {
         Some(due) => tokio::time::sleep(due.since(clock::now())).await,

@@ -1,4 +1,4 @@
-//! Counts since the agent's program started, for metrics.
+//! Counters for metrics, accumulated since the agent process started.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use onemac_core::time::Time;
 use crate::control::messages::{Commits, Counters};
 use crate::util::clock;
 
-/// The counts, and the kernel's change that is under way.
+/// The counters, and the kernel change that is currently in flight.
 pub struct EventCounts {
     pub counted: Counters,
     asked: Option<(u64, Time)>,
@@ -21,7 +21,7 @@ impl EventCounts {
         EventCounts { counted: Counters { started_s, ..Counters::default() }, asked: None }
     }
 
-    /// Counts an event of the core.
+    /// Counts an event from the core.
     pub fn note(&mut self, event: &Event) {
         let c = &mut self.counted;
         match event {
@@ -36,12 +36,12 @@ impl EventCounts {
         }
     }
 
-    /// Notes the start of a change in the kernel.
+    /// Records the start of a kernel change.
     pub fn asked(&mut self, now: Time, change: &Change) {
         self.asked = Some((change.id, now));
     }
 
-    /// Counts the end of a change in the kernel.
+    /// Records the completion of a kernel change.
     pub fn answered(&mut self, now: Time, change: u64, ok: bool) {
         let Commits { done, refused, seconds } = &mut self.counted.commits;
         *if ok { done } else { refused } += 1;
@@ -50,7 +50,7 @@ impl EventCounts {
         *seconds += took.as_secs_f64();
     }
 
-    /// Counts a result of a health check.
+    /// Counts a health check result.
     pub fn tried(&mut self, outcome: &Tried) {
         let tries = self.counted.checks.entry(outcome.service.clone()).or_default();
         *if outcome.result.is_ok() { &mut tries.passed } else { &mut tries.failed } += 1;

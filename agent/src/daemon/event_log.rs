@@ -1,5 +1,5 @@
-//! Decides which of the core's events become operator events ([`Events`]), and suppresses repeats. All of them are logged.
-//! Their wording is in [`crate::observe::conditions::event`].
+//! Decides which core events become operator events ([`Events`]), and suppresses duplicates. All core events are
+//! logged. Their messages are defined in [`crate::observe::conditions::event`].
 
 use std::collections::BTreeSet;
 use std::mem::{Discriminant, discriminant};
@@ -12,34 +12,34 @@ use crate::observe::conditions::Unhealthy;
 use crate::observe::conditions::event::{describe, hold_text, slices_moved};
 use crate::observe::events::{Events, Kind, Level, News};
 
-/// Time without a step after which a planned move counts as ended; its many steps are one event.
+/// Idle time after which a planned handover is considered complete. All of its steps are reported as one event.
 const QUIET: Duration = Duration::from_secs(1);
-/// Time after which holding back is reported; a shorter one is part of every start.
+/// How long the host must wait without serving before this is reported. Shorter waits are a normal part of startup.
 const HELD: Duration = Duration::from_secs(3);
-/// Time without a message after which another user of our name is reported again.
+/// Quiet period after which another machine using this host's name is reported again.
 const NAMED: Duration = Duration::from_secs(10);
 
-/// Events reported so far, to avoid repetitions.
+/// Tracks the events reported so far, to avoid duplicates.
 #[derive(Default)]
 pub struct EventLog {
     events: Events,
     started: bool,
-    /// Whether the last event was that the kernel refused a change.
+    /// Whether the previous event was the kernel rejecting a change.
     refused: bool,
-    /// Time of the last message from another machine with our name.
+    /// Time of the last message from another machine using this host's name.
     named: Option<Time>,
-    /// Kind of the reason for which this host holds back.
+    /// Variant of the reason why this host is waiting instead of serving.
     held: Option<Discriminant<HoldReason>>,
-    /// Start of holding back, and text of the event to report if it lasts.
+    /// When the host started waiting, and the event text to report if the wait persists.
     hold: Option<(Time, String)>,
     /// Hosts reported as alive.
     alive: BTreeSet<String>,
-    /// Services reported as unhealthy, each after its host; none: this one.
+    /// Services reported as unhealthy, as (host, service) pairs. A host of `None` is the local host.
     ill: BTreeSet<(Option<String>, String)>,
     moves: Option<Moves>,
 }
 
-/// Steps of a move so far.
+/// Accumulated steps of a handover in progress.
 struct Moves {
     last: Time,
     acquired: u32,
@@ -52,11 +52,11 @@ impl EventLog {
         EventLog { events, ..EventLog::default() }
     }
 
-    /// Logs an event of the core.
+    /// Logs an event from the core.
     pub fn note(&mut self, now: Time, event: &Event) {
-        // The core repeats a refused change ten times a second.
+        // The core retries a rejected change ten times per second.
         let again = std::mem::replace(&mut self.refused, *event == Event::KernelRefused) && self.refused;
-        // Each heartbeat of a machine with our name causes this event.
+        // Every heartbeat from a machine using this host's name triggers this event.
         let named = matches!(event, Event::NameHeard { .. });
         if again || named && self.named.replace(now).is_some_and(|at| now.since(at) < NAMED) {
             return;
@@ -71,7 +71,7 @@ impl EventLog {
                 self.events.tell(News { kind, level, host, service, servers: Vec::new(), text });
             }
             (None, level) => match event {
-                // Every start has such moments. `settle` reports one that lasts, with advice.
+                // Brief waits occur on every start. If one persists, `settle` reports it with advice.
                 Event::Holding { why } => tracing::info!("{}", hold_text(why).what),
                 _ if level == Level::Info => tracing::info!("{text}"),
                 _ => tracing::warn!("{text}"),
@@ -79,12 +79,12 @@ impl EventLog {
         }
     }
 
-    /// Reports a move that has ended, and a lasting reason for holding back. Call it about once a second.
+    /// Reports completed handovers and persistent waits. Should be called about once per second.
     pub fn settle(&mut self, now: Time) {
         if let Some((_, why)) = self.hold.take_if(|(since, _)| now.since(*since) >= HELD) {
             self.events.tell(News::warning(Kind::HoldsBack, why));
         }
-        // The log has every step.
+        // The individual steps have already been logged.
         let Some(Moves { acquired, released, owned, .. }) =
             self.moves.take_if(|moves| now.since(moves.last) >= QUIET)
         else {
@@ -93,10 +93,10 @@ impl EventLog {
         self.events.keep(News::new(Kind::SlicesMoved, Level::Info, slices_moved(acquired, released, owned)));
     }
 
-    /// Returns the type of an event for operators; none if it is for the log alone, or was reported.
+    /// Returns the operator event kind, or `None` if the event is only logged or has already been reported.
     fn kind(&mut self, now: Time, event: &Event) -> Option<Kind> {
         let kind = match event {
-            // Later incarnations follow from an event that was reported.
+            // Report only the first start. Later incarnations are caused by events that have already been reported.
             Event::Started { .. } => {
                 (self.held, self.hold) = (None, None);
                 return (!std::mem::replace(&mut self.started, true)).then_some(Kind::Started);
@@ -142,7 +142,7 @@ impl EventLog {
             Event::Sight { blind: false } => Kind::Reached,
             Event::KernelRefused => Kind::KernelRefused,
             Event::Stalled { .. } | Event::LeaseLapsed | Event::Unrenewed => {
-                // Slices taken over in this incarnation are gone with it.
+                // Slices acquired during this incarnation are lost along with it.
                 self.moves = None;
                 Kind::LeaseLapsed
             }
@@ -157,7 +157,7 @@ impl EventLog {
         Some(kind)
     }
 
-    /// Notes a reason for holding back. The same reason with other hosts in it is not reported again.
+    /// Records why the host is waiting. The same reason is not reported again if only the hosts involved change.
     fn hold_back(&mut self, now: Time, why: &HoldReason, text: &str) {
         let held = Some(discriminant(why));
         if std::mem::replace(&mut self.held, held) != held {
@@ -166,14 +166,14 @@ impl EventLog {
         }
     }
 
-    /// Forgets the state of a host that has gone: neither alive nor unhealthy.
+    /// Clears the liveness and health state of a host that is down or has left.
     fn forget(&mut self, host: &str) {
         self.alive.remove(host);
         self.ill.retain(|(ill, _)| ill.as_deref() != Some(host));
     }
 }
 
-/// Returns the other host that an event concerns; none if it concerns this one.
+/// Returns the remote host that an event refers to, or `None` if it refers to the local host.
 fn host(event: &Event) -> Option<&String> {
     match event {
         Event::HostAlive { host, .. } | Event::HostGone { host, .. } | Event::HostDeaf { host } => Some(host),
@@ -211,7 +211,7 @@ mod tests {
             ill: why.map(Into::into),
         };
         let (ill, there) = (|why| health(None, why), |why| health(Some("b"), why));
-        // The events with which every agent starts, here and on other hosts.
+        // Every agent emits these events at startup, both locally and on other hosts.
         for event in [ill(Some(UNTRIED)), ill(None), there(Some(UNTRIED)), there(None)] {
             log.note(Time(0), &event);
         }
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn only_lasting_holds_are_reported() {
+    fn reports_only_persistent_holds() {
         let mut log = EventLog::new(Events::new("c", "me"));
         let at = |ms: u64| Time(ms * 1_000_000);
         let deaf = Event::Holding { why: HoldReason::Deaf };

@@ -1,4 +1,5 @@
-//! The parts of the daemon that tell others about it, and look at its surroundings. None of them feeds the agent.
+//! The parts of the daemon that report its state externally and monitor its environment. None of them provides input to
+//! the agent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,19 +47,19 @@ impl Housekeeping {
         }
     }
 
-    /// Follows a new definition: observers, addresses and ports may have changed.
+    /// Applies a new configuration, in which observers, addresses and ports may have changed.
     pub fn follow(&mut self, now: Time, context: &Context) {
         self.observers.start(&context.definition, context.run_dir.clone(), context.warnings.events().last());
         (self.surroundings, self.announcements) = (Surroundings::new(now), Announcements::default());
     }
 
-    /// Counts and logs an event of the core.
+    /// Counts and logs an event from the core.
     pub fn note(&mut self, now: Time, event: &Event) {
         self.counts.note(event);
         self.event_log.note(now, event);
     }
 
-    /// Does the work of each second, if it is due; returns whether it was.
+    /// Runs the once-per-second tasks if they are due, and returns whether they ran.
     pub fn turn(&mut self, now: Time, context: &Context, kernel: &Arc<Kernel>, serves: bool) -> bool {
         if now < self.due {
             return false;

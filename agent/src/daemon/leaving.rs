@@ -1,4 +1,4 @@
-//! Consequences of a leave for the other hosts, where a part of the cluster may not serve alone.
+//! Determines how this host's shutdown affects the other hosts in clusters that require a quorum.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,8 @@ use onemac_decisions::definitions::Definitions;
 use crate::control::messages::Problem;
 use crate::observe::conditions::Condition;
 
-/// Warns if no host would serve after this one has left, with advice. None if another host would serve, or none does now.
+/// Returns a warning with advice if no host would be serving after this one leaves. Returns `None` if another host
+/// would serve, or if none is serving now.
 pub fn cost_of_leaving(definitions: &Definitions, status: &Status) -> Option<Problem> {
     let me = &definitions.me.name;
     if !status.state.serves() {
@@ -23,7 +24,7 @@ pub fn cost_of_leaving(definitions: &Definitions, status: &Status) -> Option<Pro
     cost(start.partition, &start.cluster, me, &stay)
 }
 
-/// Warns in the same way, if the hosts of `stay` are alive and stay.
+/// Returns the same warning, given the set `stay` of live hosts that will remain.
 fn cost(partition: Partition, cluster: &Cluster, me: &str, stay: &BTreeSet<String>) -> Option<Problem> {
     if stay.is_empty() || partition.suffices(cluster, |h| stay.contains(h)) {
         return None;
@@ -63,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leave_costs_something_where_those_who_stay_cannot_serve_alone() {
+    fn warns_when_leaving_would_lose_quorum() {
         assert_eq!(said(&["a", "b"], "b", &["a"]), "", "the first host counts for half");
         assert!(said(&["a", "b"], "a", &["b"]).ends_with(
             "1 of 2 hosts (b) would have no quorum; add a host, or remove a from the configuration and run `onemac reload` \

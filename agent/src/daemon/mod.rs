@@ -1,4 +1,4 @@
-//! The daemon: one loop that waits, feeds the agent, and carries out its decisions.
+//! The daemon: a single event loop that waits for events, feeds them to the agent, and executes its decisions.
 
 mod announcements;
 mod checks;
@@ -72,12 +72,12 @@ use crate::util::error::{Failure, Result};
 use crate::util::memory;
 use crate::util::random;
 
-/// Sockets, files and signals, and the state of the last agent: all that is there before the packet path.
+/// Everything that is set up before the packet path: sockets, files, signals and the previous agent's state.
 struct Endpoints {
     socket: Arc<GossipSocket>,
     incoming: mpsc::Receiver<Incoming>,
     definitions: Definitions,
-    /// Whether the file has another definition than the one in force, and must still be read.
+    /// Whether the config file differs from the active configuration and still has to be reloaded.
     unread: bool,
     questions: mpsc::Receiver<server::Question>,
     signals: Signals,
@@ -86,9 +86,9 @@ struct Endpoints {
     checkpoint: Option<Box<Checkpoint>>,
 }
 
-/// Runs the agent until it is told to leave.
+/// Runs the agent until it is told to shut down.
 ///
-/// All steps that can fail for a reason of the operator's come before any change in the kernel.
+/// Every step that can fail because of an operator error runs before the kernel is modified.
 pub async fn run(
     file: &Path,
     host: Option<&str>,
@@ -110,7 +110,7 @@ pub async fn run(
     let events = Events::open(run_dir, &definition.cluster, &host.name);
     let warnings = Warnings::new(events.clone());
     memory::lock(&warnings);
-    // The path must hold when the program is restarted from another directory.
+    // Use an absolute path, which stays valid if the process is restarted from another directory.
     let (key, file) = (*secrets.hash_key(), std::path::absolute(file).unwrap_or_else(|_| file.into()));
     let named = Named::new(definition.clone(), &key);
     let mut kept = run_files::kept(run_dir);
@@ -135,7 +135,7 @@ pub async fn run(
     let mut file = CheckpointFile::new(run_dir, &context.host.name, name, warnings.clone());
     let last = file.take_over();
     let neighbours = match neighbours::survey(&context.definition, &context.host.interface).await {
-        // The last agent has served nevertheless, and connections live here.
+        // The previous agent was serving despite this error and has live connections, so continue.
         Err(error) if last.is_some() => {
             tracing::warn!("{error}");
             Neighbours::new()
@@ -146,7 +146,7 @@ pub async fn run(
     let Context { definition, host, secrets, .. } = &context;
     let forwards = saved.forwards(definition, &Hosts::new(definition, host), neighbours);
     let wanted = Wanted { forwards, ..setup::wanted(definition, host, secrets) };
-    // Before clients arrive; and if this fails, nothing has been changed.
+    // Set up IPVS before clients arrive, and while a failure still leaves the system unchanged.
     let virtual_services = ipvs::Wanted::new(saved.virtual_services(definition), definition.into()).await?;
     let table = ipvs::Table::start(run_dir, &warnings, &virtual_services)?;
     let real_servers = RealServers::new(run_dir.to_owned(), saved, wanted.forwards.clone(), table.clone());
@@ -183,8 +183,8 @@ pub async fn run(
     result
 }
 
-/// Ends this process as a crash would, so that an agent that starts now continues, and no connection breaks. If none comes,
-/// another process removes the rest.
+/// Exits without cleaning up, as a crash would, so that an agent started right away can resume without breaking
+/// connections. If none starts, a child process removes the leftover state.
 fn leave_kernel(run_dir: &Path) -> ! {
     let _ = fs::remove_file(socket_path(run_dir));
     let program = std::env::current_exe().unwrap_or_else(|_| "onemac".into());
@@ -196,7 +196,7 @@ fn leave_kernel(run_dir: &Path) -> ! {
     std::process::exit(0)
 }
 
-/// Runs the agent after everything was created.
+/// Runs the agent once all resources have been created.
 async fn serve(
     context: Context,
     kernel: Arc<Kernel>,
@@ -246,7 +246,7 @@ async fn serve(
     let header = RunHeader { start, at: clock::now() };
     let frames = Frames::new(&definition.cluster, &context.secrets.frame_keys(), mac);
     let mut agent = Agent::new(clock::now(), header.node(), definitions, frames, random::bytes()?);
-    // This cannot fail: the queue is empty.
+    // This cannot fail because the queue is empty.
     let _ = files.recorder.note(Entry::Header(Box::new(header)));
     agent.record(files.recorder.is_on());
     let continued = agent.state() != HostState::Joining;
@@ -280,7 +280,7 @@ async fn serve(
     };
     driver.find_gossip();
     driver.follow_services(continued)?;
-    // The definition may have revoked some of the operator's decisions, and a continuing agent may know more.
+    // The configuration may have revoked some operator overrides, and a resuming agent may have more state to save.
     driver.keep();
     if unread {
         tracing::warn!(

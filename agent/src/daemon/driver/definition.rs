@@ -1,4 +1,4 @@
-//! A new definition, a new secret, a new program, while the agent runs.
+//! Changes the configuration, secret or binary of a running agent.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::storage::applied;
 use crate::util::clock;
 use crate::util::error::{Failure, Result};
 
-/// Time limit for finishing the recording, and for the log, before a restart.
+/// Maximum time to wait for the recording, and for the log, to be flushed before a restart.
 const LAST_WORDS: Duration = Duration::from_millis(50);
 
 impl Driver {
@@ -27,7 +27,7 @@ impl Driver {
         secrets::reread(&self.context, &status, &self.transports.socket.peer_secrets())
     }
 
-    /// Reads the definition and the secret again, and logs the outcome.
+    /// Reloads the configuration and the secret, and logs the result.
     pub fn read_file_again(&mut self) {
         match self.reload(false) {
             Ok(said) => tracing::info!("{said}"),
@@ -35,8 +35,8 @@ impl Driver {
         }
     }
 
-    /// Reads the definition and the secret again. A bad one of either changes nothing, nor does a definition by which no host
-    /// would serve, unless it is `meant`.
+    /// Reloads the configuration and the secret. Nothing changes if either is invalid. A configuration under which no
+    /// host would serve is also rejected, unless `meant` forces it.
     pub(super) fn reload(&mut self, meant: bool) -> Result<String> {
         let definition = setup::load_definition(&self.context.file)?;
         self.agent.definitions.admit(&self.agent, &definition, meant)?;
@@ -51,7 +51,7 @@ impl Driver {
         Ok(format!("{said}; {}", secrets::accepted(&self.context.secrets)))
     }
 
-    /// Changes the definition's file and reads it. A new text that cannot be read is taken back.
+    /// Edits the config file and reloads it. The edit is rolled back if the new contents cannot be loaded.
     pub(super) fn edit(&mut self, asker: Asker, edit: &Edit) {
         let file = self.context.file.clone();
         let overwritten = match edit {
@@ -79,7 +79,8 @@ impl Driver {
         self.agent.answer(asker, said.map_err(Refusal::Failed));
     }
 
-    /// Checks the former config before another host rolls `text` back: it may have a command that was removed on purpose.
+    /// Validates the previous config before another host rolls `text` back, because it may contain a command that was
+    /// deliberately removed.
     fn admit_former(&self, text: &str) -> std::result::Result<(), String> {
         let Some(former) = applied::former(&self.context.file, text)? else { return Ok(()) };
         let former = String::from_utf8_lossy(&former);
@@ -87,7 +88,7 @@ impl Driver {
         self.agent.definitions.admit_from_peer(&former)
     }
 
-    /// Follows a new definition in force.
+    /// Applies a configuration that has just become active.
     pub(super) async fn follow_definition(&mut self, sources: Option<Sources>) {
         let definition = self.agent.definitions.in_force().clone();
         let before = std::mem::replace(&mut self.context.definition, definition);
@@ -104,7 +105,7 @@ impl Driver {
         self.house.follow(clock::now(), &self.context);
     }
 
-    /// Changes the kernel from the definition before, with its device.
+    /// Updates the kernel state from the previous configuration `before`, which used the interface `device`.
     async fn change_kernel(&self, before: &Definition, device: &str, sources: &Sources) {
         let definition = &self.context.definition;
         let wanted = setup::wanted(definition, &self.context.host, &self.context.secrets);
@@ -115,8 +116,8 @@ impl Driver {
             && wanted.gateway == setup::gateway(before);
         let hosts = definition.hosts.iter().map(|h| h.gossip.ip());
         self.kernel.keep_apart_from(wanted.vips.clone(), hosts.collect());
-        // Unchanged rules are not replaced. The loop waits: this host's reports name the new definition from now on, and this
-        // kernel must follow it by then.
+        // Unchanged rules are not replaced. The event loop blocks here, because this host's reports advertise the new
+        // configuration from now on and the kernel must match it before the next report is sent.
         let began = clock::now();
         if !same && let Err(error) = self.kernel.change(&before.vips, wanted, sources).await {
             tracing::error!("{error}");
@@ -131,20 +132,21 @@ impl Driver {
         }
     }
 
-    /// Starts the checks and the real servers of the definition. `continued` if the last agent's incarnation goes on.
+    /// Starts the configured health checks and real servers. `continued` is true if this agent resumes the previous
+    /// agent's incarnation.
     pub fn follow_services(&mut self, continued: bool) -> Result<()> {
         self.real_servers.follow(&self.context, &self.kernel, &self.path.name, continued)?;
         self.checks.follow(&self.context)
     }
 
-    /// Gives the socket the agent's peers, and stores what a later agent needs.
+    /// Updates the gossip socket's peer list and persists the state that a later agent will need.
     pub fn keep(&mut self) {
         self.transports.socket.set_peers(self.agent.definitions.peers().into_iter().collect());
         run_files::keep(&self.agent, &self.context);
         self.files.generation.store(self.agent.definitions.kept());
     }
 
-    /// Follows a change of the packet path.
+    /// Handles a change in the state of the packet path.
     pub(super) fn follow_path(&mut self, path: PathState) {
         self.path = path;
         self.find_gossip();
@@ -152,39 +154,40 @@ impl Driver {
         self.handle(Input::Link { up: self.path.up });
     }
 
-    /// Tells the agent the name of its service device, and whether gossip has a network of its own.
+    /// Updates the agent with the name of its service interface and whether gossip uses a separate network.
     pub fn find_gossip(&mut self) {
         self.agent.definitions.device.clone_from(&self.path.name);
         let mut here = addresses::of(Some(&self.path.name));
         self.agent.exchange.set_own_network(!here.any(|address| address == self.context.host.gossip.ip()));
     }
 
-    /// Fails if another agent could not continue this incarnation.
+    /// Returns an error if a new agent would be unable to resume this incarnation.
     pub(super) fn can_restart(&self) -> Result<()> {
         self.agent.ensure_restartable(clock::now(), setup::load_definition(&self.context.file).ok())?;
-        // A program does not start while other programs' virtual services are in its way.
+        // A new agent would refuse to start while it conflicts with IPVS virtual services created by other software.
         if let Some(Warning { what, .. }) = self.context.warnings.standing("ipvs") {
             return Err(failed!("{what}; fix that first"));
         }
         self.reread_secrets().map(drop)
     }
 
-    /// Removes the VIPs' local routes if the binary has been replaced: 0.2.0 does not know them and would never remove them.
+    /// Removes the VIPs' local routes if the binary has been replaced, because release 0.2.0 is unaware of them and
+    /// would never remove them.
     pub(super) async fn prepare_for_another_binary(&self) {
         if std::env::current_exe().is_ok_and(|mine| mine != self.context.program) {
             self.kernel.links.forget_ways_out(&[]).await.unwrap_or_else(|error| tracing::warn!("{error}"));
         }
     }
 
-    /// Executes the program again, with the same incarnation. Returns only if that fails.
+    /// Re-executes the binary, keeping the same incarnation. Returns only on failure.
     pub(super) async fn restart(&mut self) {
         let Some((until, answer)) = self.requests.restart.pending.take() else { return };
-        // A leave, or another definition, may have come since the request.
+        // A shutdown or a configuration change may have started since the request was accepted.
         if let Err(why) = self.can_restart() {
             return restart::refuse(answer, why);
         }
         self.kernel.netfilter.finish().await;
-        // Executing a program waits for every thread, and one that writes to a dead disk does not end.
+        // exec waits for every thread to stop, and a thread that is writing to a hung disk never does.
         let stalled = match self.context.log.finish(LAST_WORDS) {
             false if clock::now() < until => return self.requests.restart.pending = Some((until, answer)),
             false => Some("the log destination is blocked"),
@@ -202,13 +205,14 @@ impl Driver {
             return restart::refuse(answer, Failure::failed(why));
         }
         let _ = answer.send(Ok("restarting".into()));
-        // The answer has to leave before its socket is gone.
+        // Give the reply time to be sent before exec closes its socket.
         tokio::time::sleep(Duration::from_millis(5)).await;
         self.context.warnings.events().hand_over(&self.context.run_dir, true);
         self.prepare_for_another_binary().await;
         restart::execute(&self.context.program, &self.context.host.name);
         self.context.warnings.events().hand_over(&self.context.run_dir, false);
-        // An agent that starts later must not use the state of this moment.
+        // The exec failed. Restore the earlier checkpoint so that a later agent does not resume from this soon-to-be
+        // stale state.
         self.files.checkpoint.keep(self.agent.saved_checkpoint());
     }
 }

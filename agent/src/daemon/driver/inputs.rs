@@ -1,4 +1,4 @@
-//! The queues and signals that wake the loop.
+//! The queues and signals that wake the event loop.
 
 use futures_util::stream::{self, LocalBoxStream, SelectAll};
 use futures_util::{FutureExt, Stream, StreamExt};
@@ -13,37 +13,37 @@ use crate::kernel::netfilter::Committed;
 use crate::util::clock::Alarm;
 use crate::util::error::Failure;
 
-/// Events that can wake the loop.
+/// Sources of events that can wake the event loop.
 pub struct Inputs {
     /// Timer for the agent's deadlines.
     pub alarm: Alarm,
     /// Messages received by the gossip socket.
     pub incoming: mpsc::Receiver<Incoming>,
-    /// Queue that passes chitchat's datagrams on.
+    /// Queue that forwards datagrams to chitchat.
     pub gossip_in: mpsc::Sender<Datagram>,
-    /// All other sources. Unlike a branch of `select!`, a source costs nothing here while it is silent.
+    /// All other sources. Unlike with `select!` branches, idle sources add no polling cost here.
     pub notices: SelectAll<LocalBoxStream<'static, Notice>>,
 }
 
-/// An event from another thread or task, or from outside the program.
+/// An event from another thread or task, or from outside the process.
 pub enum Notice {
-    /// A body that chitchat has received.
+    /// A message body received through chitchat.
     Body(Vec<u8>),
-    /// Any frame of another machine has arrived; only sent while no messages come.
+    /// A frame has arrived from some other machine. This is only sent while no messages are being received.
     Frame,
-    /// State of the packet path: whether clients reach this host, and by which device.
+    /// State of the packet path: whether clients can reach this host, and through which interface.
     Path(PathState),
     Committed(Committed),
     Question(Question),
-    /// SIGHUP.
+    /// SIGHUP was received.
     Hangup,
-    /// SIGTERM or SIGINT.
+    /// SIGTERM or SIGINT was received.
     End,
-    /// A part without which the agent cannot go on has ended.
+    /// A component that the agent cannot run without has stopped.
     Failed(Failure),
 }
 
-/// Sources of the notices.
+/// The channels and signals that produce notices.
 pub struct NoticeSources {
     pub bodies: mpsc::UnboundedReceiver<Vec<u8>>,
     pub frames: mpsc::Receiver<()>,
@@ -54,7 +54,7 @@ pub struct NoticeSources {
 }
 
 impl NoticeSources {
-    /// Merges the sources, and the end of chitchat's task.
+    /// Merges all sources into one stream, which also reports the termination of chitchat's task.
     pub fn merge(
         self,
         gossip_ended: impl Future<Output = anyhow::Result<()>> + 'static,

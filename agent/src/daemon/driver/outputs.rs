@@ -1,4 +1,4 @@
-//! The end of each step: the agent's outputs are carried out.
+//! Executes the agent's outputs at the end of each loop iteration.
 
 use onemac_core::node::{Action, Change, Event, Input};
 use onemac_core::report::HostState;
@@ -10,7 +10,7 @@ use crate::gossip::peer_message::PeerMessage;
 use crate::util::clock;
 
 impl Driver {
-    /// Ends a step.
+    /// Runs the work that follows every loop iteration.
     pub(super) async fn follow_up(&mut self) {
         let Self { probes, context, agent, path, kernel, .. } = self;
         let seen = probes.turn(clock::now(), context, agent, path, kernel);
@@ -87,7 +87,8 @@ impl Driver {
         self.kernel.netfilter.change(change.id, services, elsewhere, change.lease_until);
     }
 
-    /// Notifies systemd and keeps house when it is time. The core's deadlines, several a second, lead here.
+    /// Notifies systemd and runs housekeeping when they are due. No separate timer is needed, because the core's
+    /// deadlines wake the loop several times per second.
     fn keep_house(&mut self) {
         let (now, state) = (clock::now(), self.agent.state());
         self.transports.frame_watch.look(now);
@@ -101,7 +102,7 @@ impl Driver {
         }
     }
 
-    /// Whether the agent has left, or must end before systemd kills it.
+    /// Returns whether the agent has left the cluster, or must exit before systemd kills it.
     pub(super) fn ends(&self) -> bool {
         let state = self.agent.state();
         let is_late = state == HostState::Leaving && self.house.systemd.loses_patience(clock::now());

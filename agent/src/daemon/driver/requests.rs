@@ -1,4 +1,4 @@
-//! Requests of operators, from the control socket or through another host, and of other agents.
+//! Handles requests from operators (through the control socket or another host) and from other agents.
 
 use std::collections::HashMap;
 
@@ -15,13 +15,13 @@ use crate::gossip::peer_message::PeerMessage;
 use crate::gossip::sealed::{self, Sealed};
 use crate::util::clock;
 
-/// Least protocol of hosts that can read the directors' messages about real servers.
+/// Minimum protocol version that supports the directors' messages about real servers.
 const SPEAKS_OF_SERVERS: u8 = 8;
 
-/// Operators who wait for an answer.
+/// Operator requests that are waiting for a reply.
 #[derive(Default)]
 pub struct Requests {
-    /// Those of commands, by the agent's numbers.
+    /// Reply channels of pending commands, keyed by the command ID that the agent assigned.
     commands: HashMap<u64, Answer>,
     pub restart: Restart,
 }
@@ -58,7 +58,7 @@ impl Driver {
         }
     }
 
-    /// Passes the outcome of a command to its sender.
+    /// Sends the result of a command to whoever issued it.
     pub(super) fn reply(&mut self, asker: Asker, said: Said) {
         match asker {
             Asker::Host(host, id) => {
@@ -79,8 +79,8 @@ impl Driver {
         }
     }
 
-    /// Sends a message that may contain a config: encrypted, unless the host runs a release that cannot decrypt it. While the secret
-    /// is being changed, the host may accept only one of ours, so it gets a copy for each.
+    /// Sends a message that may contain a config. It is encrypted unless the host runs a release that cannot decrypt
+    /// it. During a secret rotation the host may accept only one of our secrets, so one copy is sent per secret.
     pub(super) fn send_sealed(&self, host: &str, message: &PeerMessage) {
         if self.agent.speaks(host) < sealed::PROTOCOL {
             return self.transports.send(host, message);
@@ -90,7 +90,7 @@ impl Driver {
         }
     }
 
-    /// Begins to leave, on a signal.
+    /// Starts a graceful shutdown in response to a signal.
     pub(super) fn leave(&mut self) {
         let now = self.now();
         self.house.systemd.stopping(now, self.context.definition.timing.drain_timeout);
@@ -100,14 +100,14 @@ impl Driver {
         self.agent.leave(now, self.house.systemd.due().is_some());
     }
 
-    /// Sends all changes of real servers to the host whose turn it is.
+    /// Sends all real server changes to the next host in the rotation.
     pub(super) fn tell_next_host(&mut self) {
         if let Some(host) = self.real_servers.next(self.agent.definitions.peers().into_values().collect()) {
             self.transports.send(&host, &self.real_servers.message());
         }
     }
 
-    /// Sends the other directors the messages that they need without asking.
+    /// Sends pending unsolicited messages to the other directors.
     pub(super) fn tell_directors(&mut self) {
         for message in self.real_servers.messages() {
             let peers = self.agent.definitions.peers().into_values();
@@ -116,7 +116,7 @@ impl Driver {
         }
     }
 
-    /// Handles a message of another host that is no report.
+    /// Handles any message from another host other than a report.
     pub(super) fn take_peer_message(&mut self, from: String, message: PeerMessage) {
         let now = self.now();
         match message {

@@ -1,29 +1,33 @@
-//! Questions to one machine, and the judgement of missing answers. Pure: the time is an argument.
+//! Tracks requests to one machine and decides when missing replies mean that it is unresponsive. This module is pure:
+//! the current time is passed as an argument.
 
 use std::time::Duration;
 
 use onemac_core::time::Time;
 
-/// Time after which an unanswered question is repeated, and number of such repetitions; later ones follow the normal interval.
+/// Retry interval for an unanswered request, and the maximum number of fast retries. Later retries use the normal
+/// interval.
 const AGAIN: Duration = Duration::from_millis(200);
 const AGAIN_MAX: u32 = 8;
-/// Interval of questions while one of the last 32 is unanswered, to learn soon whether that was an accident.
+/// Request interval while any of the last 32 requests is unanswered, to find out quickly whether the loss was a
+/// one-off.
 const WARY: Duration = Duration::from_millis(500);
-/// Unanswered questions in a row that count as silence.
+/// Number of consecutive unanswered requests after which the machine is considered unresponsive.
 const SILENT: u32 = 4;
-/// Lost answers to the last 32 questions above which the machine counts as silent, and above which a silent one stays so.
+/// Thresholds for lost replies among the last 32 requests. Above the first, a machine becomes unresponsive. Above the
+/// second, it remains unresponsive.
 const LOST: u32 = 8;
 const LOST_STILL: u32 = 3;
 
-/// Questions to one machine.
+/// Request schedule and reply history for one machine.
 #[derive(Clone, Copy, Debug)]
 pub struct Dialogue {
     asked: Option<Time>,
-    /// Whether the last question has no answer yet.
+    /// Whether the last request is still waiting for a reply.
     open: bool,
-    /// Number of unanswered questions in a row.
+    /// Number of consecutive unanswered requests.
     misses: u32,
-    /// Answers to the last 32 questions: one bit each.
+    /// Bitmap of which of the last 32 requests got a reply.
     history: u32,
     silent: bool,
 }
@@ -35,12 +39,13 @@ impl Default for Dialogue {
 }
 
 impl Dialogue {
-    /// Whether the next question is due: then it counts as asked. All received answers must have been noted before.
+    /// Returns whether the next request is due and, if so, records it as sent. All received replies must be recorded
+    /// before calling this.
     pub fn ask(&mut self, now: Time, interval: Duration) -> bool {
         let waits = match self.open {
             true if self.misses < AGAIN_MAX => AGAIN,
             true => interval,
-            // A machine that answers again is asked more often, to be sure of it soon.
+            // Probe more often once a machine starts responding again, to confirm its recovery quickly.
             false if self.silent => AGAIN,
             false if !self.is_calm() => WARY,
             false => interval,
@@ -57,7 +62,7 @@ impl Dialogue {
         true
     }
 
-    /// Notes an answer.
+    /// Records a reply.
     pub fn answered(&mut self) {
         if self.open {
             (self.open, self.misses) = (false, 0);
@@ -65,17 +70,18 @@ impl Dialogue {
         }
     }
 
-    /// Forgets the open question: a host that did not run, or had no link, has missed no answer.
+    /// Discards the outstanding request. A reply that is missed while this host is stalled or has no link does not
+    /// count as lost.
     pub fn forgive(&mut self) {
         (self.open, self.misses) = (false, 0);
     }
 
-    /// Whether none of the last 32 questions has stayed unanswered.
+    /// Returns whether all of the last 32 requests got a reply.
     pub fn is_calm(&self) -> bool {
         self.history == u32::MAX
     }
 
-    /// Whether all answers fail to come, or many of them.
+    /// Returns whether the machine has stopped replying or is losing too many replies.
     pub fn is_silent(&self) -> bool {
         self.silent
     }
@@ -93,8 +99,8 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_secs(1);
 
-    /// Asks for this time; `answers` tells which questions get an answer. Returns the time of the first silence, and whether the
-    /// machine is silent at the end.
+    /// Runs the prober over the time range `ms`, with `answers` deciding which requests get a reply. Returns when the
+    /// machine first became unresponsive, and whether it is unresponsive at the end.
     fn run(
         dialogue: &mut Dialogue,
         ms: std::ops::Range<u64>,
@@ -116,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_known_within_two_seconds_and_ends_with_answers() {
+    fn detects_silence_within_two_seconds_and_recovers() {
         let mut dialogue = Dialogue::default();
         assert_eq!(run(&mut dialogue, 0..60_000, |_| true), (None, false));
         let (first, silent) = run(&mut dialogue, 60_000..90_000, |_| false);
@@ -125,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_answer_now_and_then_is_an_accident_and_three_of_ten_are_none() {
+    fn tolerates_10_percent_loss_but_not_30_percent() {
         let mut dialogue = Dialogue::default();
         assert_eq!(run(&mut dialogue, 0..600_000, |n| n % 10 > 0), (None, false));
         let (first, _) = run(&mut dialogue, 600_000..640_000, |n| n % 10 > 2);
@@ -133,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_machine_is_not_pestered() {
+    fn limits_requests_to_unresponsive_machine() {
         let mut dialogue = Dialogue::default();
         let questions = (0..60_000).step_by(50).filter(|ms| dialogue.ask(Time::from_millis(*ms), INTERVAL));
         assert!(questions.count() < 70);

@@ -1,8 +1,9 @@
-//! Tests whether clients get answers, by a client's own questions: who has the shared addresses, and whose answers to ARP and
-//! neighbour discovery arrive. All hosts learn the findings.
+//! Checks that clients can resolve the VIPs, by sending the same ARP requests and neighbour solicitations as a client.
+//! This reveals which machines answer for the VIPs and whose replies get through. The results are shared with all
+//! hosts.
 //!
-//! One host asks for all, and each serving host sends an unsolicited answer now and then. So a host sends and receives some ten
-//! packets a second for this, in a cluster of any size.
+//! One host sends requests on behalf of the cluster, and each serving host periodically sends an unsolicited reply.
+//! Each host therefore sends and receives about ten packets per second for this, regardless of cluster size.
 
 mod dialogue;
 mod problems;
@@ -36,26 +37,27 @@ use crate::daemon::context::Context;
 use crate::kernel::PathState;
 use crate::kernel::discovery::{answer, proof, request};
 
-/// Least time between two turns, and the same while no answer is missing.
+/// Minimum interval between ticks, and the longer interval used while no replies are missing.
 const TURN: Duration = Duration::from_millis(50);
 const CALM_TURN: Duration = Duration::from_millis(150);
-/// Time without a turn after which this host counts as having stood still.
+/// Gap between ticks after which this host is considered to have stalled.
 const STOOD: Duration = Duration::from_millis(500);
-/// Interval of questions for a shared address, of the first IP version and of the second; and while this host joins.
+/// Interval between requests for a VIP of the first and second IP version, and the interval while this host is joining.
 const QUESTIONS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
 const JOINING: Duration = Duration::from_millis(300);
-/// Age of a joining host's last answer above which the answering machine counts as gone.
+/// While this host is joining, a machine that answered for a VIP is considered down once its last reply is older than
+/// this.
 const HOLDS: Duration = Duration::from_millis(1000);
-/// Time for which a stranger is reported after its last answer.
+/// How long a foreign host continues to be reported after its last reply.
 const STANDS: Duration = Duration::from_secs(5);
-/// Interval of proofs while a peer does not acknowledge this host: it may receive nothing but ARP.
+/// Interval between proofs while a peer is not acknowledging this host, in case ARP is all that the peer receives.
 const URGENT: Duration = Duration::from_millis(150);
-/// Limit of shared addresses that are asked for.
+/// Maximum number of VIPs to probe.
 const ADDRESSES_MAX: usize = 8;
-/// Least protocol of hosts that send proofs.
+/// Minimum protocol version of hosts that send proofs.
 const PROVING: u8 = 8;
 
-/// State on which the questions depend.
+/// Local state that the probes depend on.
 pub(super) struct Here<'a> {
     pub(super) now: Time,
     pub(super) context: &'a Context,
@@ -65,15 +67,15 @@ pub(super) struct Here<'a> {
     pub(super) seen: &'a Seen,
 }
 
-/// Questions for one shared address.
+/// Probe state for one VIP.
 #[derive(Default)]
 struct Question {
     dialogue: Dialogue,
-    /// Owner of the asker's slice, which should answer.
+    /// Owner of the requester's slice, which is expected to reply.
     owner: Option<String>,
 }
 
-/// A received frame that concerns the reachability probes.
+/// A received frame that is relevant to the reachability probes.
 pub(super) enum Heard {
     /// A reply to this host from the machine with this address.
     Reply(IpAddr, MacAddr),
@@ -81,7 +83,7 @@ pub(super) enum Heard {
     PeerArp(String),
 }
 
-/// All questions, and their results.
+/// State and results of all address resolution probes.
 #[derive(Default)]
 pub struct Answers {
     wire: Option<Wire>,
@@ -91,16 +93,16 @@ pub struct Answers {
     proofs: Proofs,
     questions: BTreeMap<IpAddr, Question>,
     heard: Vec<Heard>,
-    /// Last machine outside the cluster that has answered for a shared address, and the time.
+    /// The last machine outside the cluster that answered for a VIP, and when it did so.
     stranger: Option<(Time, Stranger)>,
-    /// Last machine of any kind that has answered with the cluster MAC, and the time.
+    /// The last machine, inside or outside the cluster, that answered with the cluster MAC, and when it did so.
     holder: Option<(Time, [u8; 6])>,
     stand_in: StandIn,
     told: (Findings, Option<[u8; 6]>),
 }
 
 impl Answers {
-    /// Reads the answers that have come, and sends the questions that are due. Returns inputs for the core. Never waits.
+    /// Reads received replies and sends the requests that are due. Returns inputs for the core. Never blocks.
     pub(super) fn turn(&mut self, here: &Here<'_>) -> Vec<Input> {
         let now = here.now;
         if now < self.next_turn {
@@ -114,7 +116,7 @@ impl Answers {
         }
         let Some(wire) = self.wire.take_if(|_| here.path.carrier) else {
             self.forgive(now);
-            // A missing link preserves the present knowledge; a missing socket ends it.
+            // Keep the known VIP holder while the link is down, but forget it if the socket cannot be opened.
             self.holder = self.holder.filter(|_| !here.path.carrier).map(|(_, mac)| (now, mac));
             return self.tell(now, self.told.0.clone(), here.agent.state() == HostState::Joining);
         };
@@ -123,7 +125,8 @@ impl Answers {
         }
         if stood || !is_open {
             self.forgive(now);
-            // This host has not asked meanwhile, so the machine for which it waits has not fallen silent.
+            // No requests were sent during the gap, so it is no evidence that the machine this host is waiting for has
+            // stopped responding.
             self.holder = self.told.1.map(|mac| (now, mac)).or(self.holder);
         }
         let serving = serving(here);
@@ -139,19 +142,19 @@ impl Answers {
         self.tell(now, findings, joins)
     }
 
-    /// Whether no question has to be repeated soon, and no client waits for this host as a stand-in.
+    /// Returns whether no request needs a fast retry and this host is not replying on behalf of another.
     fn is_calm(&self) -> bool {
         !self.stand_in.is_on() && self.questions.values().all(|question| question.dialogue.is_calm())
     }
 
-    /// Reads the frames that have arrived, between two turns.
+    /// Reads frames that have arrived between ticks.
     pub(super) fn read(&mut self, here: &Here<'_>) {
         for frame in self.wire.as_ref().map(Wire::read).unwrap_or_default() {
             self.hear(here, &frame);
         }
     }
 
-    /// Returns what has been read for the reachability probes since the last call.
+    /// Returns the frames collected for the reachability probes since the last call.
     pub(super) fn take_heard(&mut self) -> Vec<Heard> {
         std::mem::take(&mut self.heard)
     }
@@ -163,14 +166,14 @@ impl Answers {
         }
     }
 
-    /// Notes a machine that answers for a shared address, and that the core already knows.
+    /// Records a machine that answers for a VIP and that the core already knows about.
     pub fn held_by(&mut self, now: Time, mac: [u8; 6]) {
         (self.holder, self.told.1) = (Some((now, mac)), Some(mac));
     }
 
     fn tell(&mut self, now: Time, findings: Findings, joins: bool) -> Vec<Input> {
         let holder = self.holder.filter(|(at, _)| joins && now.since(*at) < HOLDS).map(|(_, mac)| mac);
-        // Several machines may answer in turn; the core keeps the first.
+        // Several machines may reply alternately. Keep reporting the first one to the core.
         let holder = holder.map(|mac| self.told.1.unwrap_or(mac));
         let mut inputs = Vec::new();
         if holder != self.told.1 {
@@ -184,13 +187,13 @@ impl Answers {
         inputs
     }
 
-    /// Forgets open questions and proofs, since this host did not run, or had no wire.
+    /// Discards outstanding requests and resets the proof timers after this host has stalled or lost its link.
     fn forgive(&mut self, now: Time) {
         self.proofs.forgive(now);
         self.questions.values_mut().for_each(|question| question.dialogue.forgive());
     }
 
-    /// Reads an answer.
+    /// Processes an ARP reply or neighbour advertisement.
     fn hear(&mut self, here: &Here<'_>, frame: &[u8]) -> Option<()> {
         let (address, mac) = answer(frame)?;
         let from: [u8; 6] = *frame.get(6..)?.first_chunk()?;
@@ -207,8 +210,8 @@ impl Answers {
         let all_known = || others().all(|host| here.agent.mac_of(&host.name).is_some());
         let is_cluster_mac = mac.0 == definition.mac.octets();
         let machine = if is_cluster_mac { from } else { mac.0 };
-        // A machine with another MAC address is reported, and takes some clients; one with the cluster's would answer all of them
-        // twice.
+        // A machine that advertises a different MAC address takes some of the clients, and is reported. One that
+        // advertises the cluster MAC would cause duplicate replies to all clients.
         if is_cluster_mac {
             self.holder = Some((here.now, machine));
         }
@@ -217,7 +220,7 @@ impl Answers {
                 let stranger = Stranger { address: address.to_string(), mac: machine };
                 self.stranger = Some((here.now, stranger));
             }
-            // An answer to all machines is a proof.
+            // A broadcast or multicast reply is a proof.
             Some(host) if frame[0] & 1 == 1 => {
                 self.proofs.heard(here.now, &host.name, version_of(&address));
                 self.heard.extend(address.is_ipv4().then(|| Heard::PeerArp(host.name.clone())));
@@ -233,7 +236,7 @@ impl Answers {
         Some(())
     }
 
-    /// Asks for the holders of the shared addresses, if this host is the one to ask.
+    /// Sends requests for the VIPs, if this host is responsible for doing so.
     fn ask_for_addresses(&mut self, here: &Here<'_>, serving: &[&str], wire: &Wire) {
         let joins = here.agent.state() == HostState::Joining;
         if !joins && serving.iter().min() != Some(&here.context.host.name.as_str()) {
@@ -241,7 +244,8 @@ impl Answers {
         }
         let vips = &here.context.definition.vips;
         let first = versions(vips).first().copied();
-        // Every host reads the questions of all that start together.
+        // Every host has to process the requests of all hosts that start at the same time, so slow down in large
+        // clusters.
         let joining = JOINING * (here.context.definition.hosts.len().div_ceil(LARGE) as u32).min(3);
         for vip in vips.iter().take(ADDRESSES_MAX) {
             let version = version_of(vip);
@@ -254,14 +258,14 @@ impl Answers {
             if question.dialogue.ask(here.now, interval) {
                 wire.send(request((MacAddr(here.path.mac), asker), *vip, None));
                 if question.owner.is_none() {
-                    // No host has to answer this question.
+                    // No particular host is expected to reply to this request.
                     question.dialogue.answered();
                 }
             }
         }
     }
 
-    /// Sends the unsolicited answers that are due.
+    /// Sends the unsolicited replies (proofs) that are due.
     fn prove(&mut self, here: &Here<'_>, wire: &Wire) {
         let definition = &here.context.definition;
         if !here.agent.state().serves() || definition.hosts.len() < 2 {
@@ -276,7 +280,7 @@ impl Answers {
             if is_urgent {
                 self.next_urgent_proof = here.now + URGENT;
             } else if here.now >= *next {
-                // A late turn does not delay the following proofs.
+                // Keep to the schedule, so that a late tick does not delay subsequent proofs.
                 let interval = proofs::interval(definition.hosts.len(), is_second > 0);
                 *next = (*next + interval).max(here.now + interval * 3 / 4);
             } else {
@@ -313,7 +317,8 @@ impl Answers {
         for (vip, owner) in silent.filter_map(|(vip, question)| Some((vip, question.owner.clone()?))) {
             *mute.entry(owner).or_default().of_mut(version_of(vip)) = true;
         }
-        // Hosts with other files are named as such; their first report may come after their answer.
+        // Hosts with a different config file are reported separately, and their first report may arrive after their
+        // reply.
         self.stranger
             .take_if(|(at, it)| here.now.since(*at) >= STANDS || here.agent.is_of_unnamed_host(it.mac));
         let fault = |Warning { what, advice, .. }| Fault { what, advice };
@@ -326,7 +331,7 @@ impl Answers {
         }
     }
 
-    /// Answers in the place of a host whose answers do not arrive somewhere.
+    /// Replies on behalf of any host whose own replies are not reaching part of the network.
     fn stand_in(&mut self, here: &Here<'_>, serving: &[&str], findings: &Findings, wire: &Wire) {
         let Here { context, agent: node, path, .. } = here;
         let others = serving.iter().filter(|host| **host != context.host.name);
@@ -340,7 +345,7 @@ impl Answers {
     }
 }
 
-/// Returns the hosts that serve and that clients reach, this one included.
+/// Returns the hosts that are serving and receiving client traffic, including the local host.
 fn serving<'a>(here: &Here<'a>) -> Vec<&'a str> {
     let hosts = here.context.definition.hosts.iter().map(|host| host.name.as_str());
     let serves = |host: &&str| match *host == here.context.host.name {
@@ -350,16 +355,17 @@ fn serving<'a>(here: &Here<'a>) -> Vec<&'a str> {
     hosts.filter(serves).collect()
 }
 
-/// Returns the host that answers this asker.
+/// Returns the host responsible for replying to requests from this address.
 fn owner<'a>(here: &Here<'a>, asker: IpAddr) -> Option<&'a str> {
     let slice = here.context.slice_of(DEFAULT_SERVICE, asker, None);
     here.agent.table(DEFAULT_SERVICE)?.owner(slice)
 }
 
-/// Returns an address to ask from, and the host that should answer: another one, if possible; none while slices move.
+/// Returns a source address for the request and the host expected to reply, preferring a remote host. The host is
+/// `None` while slices are moving.
 fn asker(here: &Here<'_>, version: IpVersion) -> Option<(IpAddr, Option<String>)> {
     let own = here.own.address(version, &here.context.definition.vips);
-    // Over IPv6 the answer to such a question would go to all machines.
+    // The unspecified address is only used for IPv4, because over IPv6 the reply would be multicast to all nodes.
     let none = Some(Ipv4Addr::UNSPECIFIED.into()).filter(|_| version == IpVersion::V4);
     let owner =
         |asker| owner(here, asker).filter(|owner| *owner != here.context.host.name).map(str::to_owned);

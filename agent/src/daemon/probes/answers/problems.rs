@@ -1,4 +1,5 @@
-//! Problems with answers, for operators: derived from the findings of all hosts, so the same on every host.
+//! Turns address resolution probe results into problems for operators. They are derived from the results of all hosts,
+//! so every host reports the same ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,7 @@ use super::stand_in::who;
 use crate::control::messages::Problem;
 use crate::observe::conditions::codes;
 
-/// Returns the problems, with advice.
+/// Returns the current problems, with advice.
 pub fn problems(me: &str, core: &Status, node: &Node, definition: &Definition) -> Vec<Problem> {
     let alive: Vec<&HostStatus> = core.hosts.iter().filter(|host| host.alive).collect();
     let all =
@@ -21,7 +22,7 @@ pub fn problems(me: &str, core: &Status, node: &Node, definition: &Definition) -
     let serving: Vec<&str> = serving.map(|host| host.name.as_str()).collect();
     let mut problems = all.strangers();
     problems.extend(all.mute_hosts(&serving, definition));
-    // A host without its wire reaches no router either.
+    // Skip routers if this host has lost the service network, because then it cannot reach any of them.
     if !matches!(core.hold, Some(HoldReason::NoLink | HoldReason::Deaf | HoldReason::Aside)) {
         problems.extend(all.lost_routers());
     }
@@ -29,7 +30,7 @@ pub fn problems(me: &str, core: &Status, node: &Node, definition: &Definition) -
     problems
 }
 
-/// Findings of each living host.
+/// Probe results reported by each live host.
 struct Told<'a> {
     hosts: BTreeMap<&'a str, &'a Findings>,
 }
@@ -87,7 +88,8 @@ impl Told<'_> {
         mute.iter().map(problem).collect()
     }
 
-    /// Returns the faults of the other hosts; this host's own are among its warnings. Hosts that tell the same share a line.
+    /// Returns the faults reported by other hosts. The local host's faults are already among its warnings. Hosts that
+    /// report the same fault are grouped on one line.
     fn faults(&self, me: &str) -> Vec<Problem> {
         let mut faults: BTreeMap<&Fault, Vec<&str>> = BTreeMap::new();
         for (host, findings) in self.hosts.iter().filter(|(host, _)| **host != me) {

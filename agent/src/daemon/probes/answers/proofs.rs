@@ -1,5 +1,5 @@
-//! Proofs that a host's answers to ARP and neighbour discovery arrive: every serving host sends an unsolicited answer now and
-//! then. Pure: the time is an argument.
+//! Tracks proofs, which are the unsolicited ARP replies and neighbour advertisements that every serving host sends
+//! periodically to show that its replies get through. This module is pure: the current time is passed as an argument.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,26 +7,26 @@ use std::time::Duration;
 use onemac_core::sight::{IpVersion, PerVersion};
 use onemac_core::time::Time;
 
-/// Proofs that all hosts together send in a second, in a cluster of any size.
+/// Total number of proofs per second across all hosts, regardless of cluster size.
 const PER_SECOND: u32 = 4;
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Factor by which proofs of the second IP version are rarer.
+/// Factor by which the proof interval is longer for the second IP version.
 const SECOND: u32 = 4;
-/// Missing proofs in a row that count as a fault: one or two are lost now and then.
+/// Number of consecutive missing proofs that counts as a fault. Occasionally losing one or two is normal.
 const MISSING: u32 = 3;
 
-/// Returns the interval of a host's proofs, for the first IP version of the shared addresses or the second.
+/// Returns the interval between a host's proofs, for either the first or the second IP version of the VIPs.
 pub fn interval(hosts: usize, is_second: bool) -> Duration {
     let interval = (Duration::from_secs(1) * hosts as u32 / PER_SECOND).max(INTERVAL_MIN);
     if is_second { interval * SECOND } else { interval }
 }
 
-/// Time of each host's last proof, or of the start of waiting for the first one.
+/// Time of each host's last proof or, if none has arrived yet, the time at which waiting started.
 #[derive(Debug, Default)]
 pub struct Proofs(BTreeMap<String, PerVersion<Time>>);
 
 impl Proofs {
-    /// Sets the hosts that send proofs.
+    /// Sets the hosts that are expected to send proofs.
     pub fn expect(&mut self, now: Time, hosts: &[&str]) {
         for host in hosts {
             if !self.0.contains_key(*host) {
@@ -38,19 +38,20 @@ impl Proofs {
         }
     }
 
-    /// Notes a proof.
+    /// Records a received proof.
     pub fn heard(&mut self, now: Time, host: &str, version: IpVersion) {
         if let Some(last) = self.0.get_mut(host) {
             *last.of_mut(version) = now;
         }
     }
 
-    /// Restarts the waiting: a host that did not run has missed no proof.
+    /// Resets all timers, because proofs missed while this host was stalled do not count.
     pub fn forgive(&mut self, now: Time) {
         self.0.values_mut().for_each(|last| *last = PerVersion { v4: now, v6: now });
     }
 
-    /// Whether proofs of a host are missing although another frame of it has come since they were due, at the time `other`.
+    /// Returns whether a host's proofs are overdue even though another frame from it arrived, at time `other`, after
+    /// they were due.
     pub fn are_missing(
         &self,
         host: &str,
@@ -68,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_proofs_of_a_host_that_is_heard_mean_something() {
+    fn missing_proofs_count_only_if_other_frames_arrive() {
         let at = Time::from_millis;
         let (interval, mut proofs) = (interval(4, false), Proofs::default());
         proofs.expect(at(0), &["b"]);
@@ -82,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_cluster_sends_no_more_than_a_small_one() {
+    fn proof_rate_is_bounded_for_any_cluster_size() {
         for hosts in [1, 4, 64, 255] {
             assert!(hosts as f64 / interval(hosts, false).as_secs_f64() <= 4.001);
         }

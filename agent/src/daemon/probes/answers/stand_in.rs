@@ -1,6 +1,8 @@
-//! Some switches drop ARP answers whose text names another MAC address than the frame: dynamic ARP inspection, and hypervisors'
-//! filters. If that happens at one host's port, another host answers in its place. The answer is the same, so a second one does
-//! no harm.
+//! Proxy replies for hosts whose ARP replies are blocked.
+//!
+//! Dynamic ARP inspection and hypervisor filters drop ARP replies whose payload advertises a MAC address other than the
+//! frame's source. If this happens on one host's port, another host replies on its behalf. The replies are identical,
+//! so duplicates are harmless.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,22 +15,22 @@ use crate::kernel::packet::PacketSocket;
 
 #[derive(Default)]
 pub struct StandIn {
-    /// Socket for clients' questions, open while it is needed.
+    /// Socket for client requests, open only while it is needed.
     questions: Option<PacketSocket>,
 }
 
-/// Returns the host that stands in: of the serving hosts, in the order of their names, the first one whose answers arrive.
+/// Selects the proxy: the first serving host, in name order, whose replies get through.
 pub fn who<'a>(serving: &[&'a str], mute: &BTreeSet<&str>) -> Option<&'a str> {
     serving.iter().copied().filter(|host| !mute.contains(*host)).min()
 }
 
 impl StandIn {
-    /// Whether this host stands in.
+    /// Returns whether this host is acting as the proxy.
     pub fn is_on(&self) -> bool {
         self.questions.is_some()
     }
 
-    /// Answers the clients of a mute host, if this host stands in.
+    /// If this host is the proxy, replies to the clients of hosts whose replies are blocked.
     pub fn follow(
         &mut self,
         is_ours: bool,
@@ -57,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_host_whose_answers_arrive_stands_in() {
+    fn selects_first_unblocked_host_as_proxy() {
         let serving = ["h3", "h1", "h2"];
         assert_eq!(who(&serving, &["h1"].into()), Some("h2"));
         assert_eq!(who(&serving, &["h1", "h2", "h3"].into()), None);

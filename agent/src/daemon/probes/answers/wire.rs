@@ -1,4 +1,4 @@
-//! Sockets for ARP and neighbour discovery on the service wire.
+//! Sockets for ARP and neighbour discovery on the service network.
 
 use std::io;
 
@@ -9,12 +9,12 @@ use crate::kernel::packet_filter::{
     ADVERTISEMENT, ICMPV6, REPLY, REQUEST, SOLICITATION, arp_or_icmpv6, is, load, take,
 };
 
-/// Limit of frames read in one turn.
+/// Maximum number of frames read per tick.
 const READ_MAX: usize = 256;
-/// Bytes read of a frame: an advertisement with its options.
+/// Number of bytes captured per frame, enough for a neighbour advertisement with its options.
 pub const LENGTH: usize = 128;
 
-/// Sockets for incoming answers. Packets that the rules drop do not reach them, and cost nothing.
+/// Sockets for incoming replies. Packets dropped by the rules never reach them, so those add no overhead.
 pub struct Wire {
     arp: PacketSocket,
     advertisements: PacketSocket,
@@ -36,19 +36,20 @@ impl Wire {
         self.arp.is_on(index) && self.advertisements.is_on(index)
     }
 
-    /// Returns the frames that have come.
+    /// Returns the frames that have been received.
     pub fn read(&self) -> Vec<Vec<u8>> {
         [&self.arp, &self.advertisements].into_iter().flat_map(frames).collect()
     }
 
-    /// Sends a frame. A failure, by a full queue or a device that is down, is ignored: clients get no answer then either.
+    /// Sends a frame. Errors caused by a full queue or a down interface are ignored, since clients get no replies in
+    /// that case either.
     pub fn send(&self, frame: Option<Vec<u8>>) {
         let _ = frame.map(|frame| self.arp.send(&frame));
     }
 }
 
-/// Opens a socket for all incoming questions, including those that the rules drop because they are another host's. It costs time
-/// for each frame.
+/// Opens a socket that receives all incoming requests, including those that the rules drop because they belong to
+/// another host. The socket adds overhead to every frame.
 pub fn questions(index: u32) -> io::Result<PacketSocket> {
     let untagged = [load(4, (libc::SKF_AD_OFF + libc::SKF_AD_VLAN_TAG_PRESENT) as u32), is(0, 1, 0), take(0)];
     let questions = arp_or_icmpv6(Some(REQUEST), SOLICITATION, LENGTH as u32);
@@ -56,7 +57,7 @@ pub fn questions(index: u32) -> io::Result<PacketSocket> {
     PacketSocket::open_for(index, libc::ETH_P_ALL as u16, &program)
 }
 
-/// Returns the frames that wait in a socket.
+/// Returns the frames queued on a socket.
 pub fn frames(socket: &PacketSocket) -> Vec<Vec<u8>> {
     let mut buffer = [0; LENGTH];
     let next = || {
