@@ -1,7 +1,7 @@
-//! Events for operators: one line for each, without repetition.
+//! Operator-facing events, each reported as a single line and deduplicated.
 //!
-//! [`Events::tell`] is the one source: it writes the line of the log and keeps the event for `onemac events`, the command of
-//! `on_event` and the page. Details for readers of the whole log go to `tracing` alone.
+//! All events go through [`Events::tell`], which writes the log line and stores the event for `onemac events`, the
+//! `on_event` command and the status page. Details that only belong in the full log go directly to `tracing`.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -17,14 +17,15 @@ use tokio::sync::watch;
 use crate::storage::files;
 use crate::util::clock;
 
-/// Target of log lines that carry the fields of an event. They are for the journal alone: a text log turns this target off.
+/// Log target for lines that carry an event's structured fields. These are meant only for the journal, so text logs
+/// disable this target.
 pub const JOURNAL: &str = "journal";
 
-/// Number of events kept: weeks of a quiet cluster.
+/// Number of events to retain. This covers several weeks in a quiet cluster.
 const KEPT: usize = 500;
-/// Limit of an event's text, in bytes. An event fits into one page, and so into any pipe.
+/// Maximum length of an event's text, in bytes. This keeps an event within one page, so it fits in any pipe buffer.
 const TEXT: usize = 1000;
-/// Time within which a repetition is the same event, if the same host or service had no other event in between.
+/// Identical events within this window are deduplicated, unless the same host or service had another event in between.
 const AGAIN: Duration = Duration::from_secs(60);
 
 /// Type of an event. The names are a contract (docs/reference/events.md).
@@ -81,13 +82,13 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Returns the name as in JSON.
+    /// Returns the name used in JSON.
     fn name(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 }
 
-/// Whether an event calls for attention.
+/// Severity of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
@@ -98,39 +99,39 @@ pub enum Level {
 /// An event, as `onemac events --json` prints it. Keys may be added, never renamed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// Number of the event, greater than that of the one before, also after a restart of the agent.
+    /// Event ID. IDs always increase, even across agent restarts.
     pub id: u64,
-    /// Time in RFC 3339, in UTC, with milliseconds.
+    /// RFC 3339 timestamp in UTC, with millisecond precision.
     pub time: String,
     pub kind: Kind,
     pub level: Level,
     pub cluster: String,
-    /// Host whose agent reports the event.
+    /// The host whose agent reported the event.
     pub reporter: String,
     /// Host that the event concerns.
     pub host: String,
     /// Service that the event concerns, if any.
     pub service: Option<String>,
-    /// Real servers that the event concerns, by address, with the port where that differs from the service's.
+    /// Addresses of the affected real servers. The port is included if it differs from the service's.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<String>,
     pub text: String,
 }
 
 impl Event {
-    /// Time since the event; zero if the clock went back.
+    /// Returns the time since the event, or zero if the clock has gone backwards.
     fn age(&self, now: SystemTime) -> Duration {
         let time = humantime::parse_rfc3339(&self.time).ok();
         time.and_then(|time| now.duration_since(time).ok()).unwrap_or_default()
     }
 }
 
-/// Event to be reported.
+/// An event that has not been recorded yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct News {
     pub kind: Kind,
     pub level: Level,
-    /// Host that the event concerns; none: this one.
+    /// The host that the event concerns, or `None` for this host.
     pub host: Option<String>,
     pub service: Option<String>,
     pub servers: Vec<String>,
@@ -143,7 +144,7 @@ impl News {
         News { kind, level, host: None, service: None, servers: Vec::new(), text: text.into() }
     }
 
-    /// Creates an event about this host that calls for attention.
+    /// Creates a warning-level event about this host.
     pub fn warning(kind: Kind, text: impl Into<String>) -> Self {
         Self::new(kind, Level::Warning, text)
     }
@@ -164,7 +165,7 @@ impl News {
     }
 }
 
-/// Last events of this agent. Clones share them.
+/// This agent's recent events. Clones share the same list.
 #[derive(Clone, Debug, Default)]
 pub struct Events(Arc<Shared>);
 
@@ -172,10 +173,10 @@ pub struct Events(Arc<Shared>);
 struct Shared {
     cluster: String,
     reporter: String,
-    /// Number before that of this agent's first event.
+    /// The ID immediately preceding this agent's first event.
     before: u64,
     kept: Mutex<Kept>,
-    /// Number of the last event, for tasks that wait for the next.
+    /// ID of the latest event, for tasks that are waiting for the next one.
     last: watch::Sender<u64>,
 }
 
@@ -191,7 +192,7 @@ impl Events {
         Self::with(cluster, reporter, VecDeque::new())
     }
 
-    /// Creates the list with the events of the agent that this program has replaced, if it has.
+    /// Creates the event list, including any events handed over by the agent that this process replaced.
     pub fn open(run_dir: &Path, cluster: &str, reporter: &str) -> Self {
         let file = path(run_dir);
         let handed_over = files::read(&file);
@@ -200,33 +201,34 @@ impl Events {
     }
 
     fn with(cluster: &str, reporter: &str, events: VecDeque<Event>) -> Self {
-        // The number starts at the present time in milliseconds: no earlier agent has had so many events that its numbers exceed
-        // that.
+        // Start IDs at the current time in milliseconds. No previous agent can have produced enough events for its IDs
+        // to exceed that.
         let last = events.back().map_or(0, |event| event.id).max(clock::unix_ns() / 1_000_000);
         let (cluster, reporter, kept) = (cluster.into(), reporter.into(), Mutex::new(Kept { last, events }));
         let waiting = watch::Sender::new(last);
         Events(Arc::new(Shared { cluster, reporter, before: last, kept, last: waiting }))
     }
 
-    /// Leaves the events to the program that takes this one's place, or removes them again.
+    /// Saves the events for the process that will replace this one, or deletes the saved events if `whether` is
+    /// `false`.
     pub fn hand_over(&self, run_dir: &Path, whether: bool) {
         let file = path(run_dir);
-        // Without the file the new agent lacks only the earlier events.
+        // Ignore errors. Without the file, the new agent only misses the earlier events.
         let _ =
             if whether { files::write(&file, &self.0.kept.lock().events) } else { fs::remove_file(&file) };
     }
 
-    /// Returns the number before that of this agent's first event.
+    /// Returns the ID immediately preceding this agent's first event.
     pub fn before_own(&self) -> u64 {
         self.0.before
     }
 
-    /// Returns the number of the last event.
+    /// Returns the ID of the latest event.
     pub fn last(&self) -> u64 {
         self.0.kept.lock().last
     }
 
-    /// Writes the event to the log and keeps it.
+    /// Logs and stores an event.
     pub fn tell(&self, news: News) {
         let (level, text) = (news.level, news.text.clone());
         match self.remember(news) {
@@ -238,15 +240,15 @@ impl Events {
         }
     }
 
-    /// Keeps the event without a line for the log, which has one already, perhaps longer. Only the journal gets it, for its
-    /// fields.
+    /// Stores an event that has already been logged, possibly in more detail. It is still sent to the journal, for its
+    /// structured fields.
     pub fn keep(&self, news: News) {
         if let Some(event) = self.remember(news) {
             log_fields(&event, &event.text);
         }
     }
 
-    /// Adds the event to the list; none if it repeats the last one.
+    /// Appends an event to the list. Returns `None` if it duplicates the previous one.
     fn remember(&self, news: News) -> Option<Event> {
         let News { kind, level, host, service, servers, mut text } = news;
         let end = (0..=TEXT.min(text.len())).rev().find(|&end| text.is_char_boundary(end));
@@ -279,12 +281,12 @@ impl Events {
         Some(event)
     }
 
-    /// Returns the events with a greater number than this, the oldest first.
+    /// Returns the events with an ID greater than `id`, oldest first.
     pub fn after(&self, id: u64) -> Vec<Event> {
         self.0.kept.lock().events.iter().filter(|event| event.id > id).cloned().collect()
     }
 
-    /// Waits until there are events with a greater number than this.
+    /// Waits until there is an event with an ID greater than `after`.
     pub async fn wait(&self, after: u64) {
         let mut last = self.0.last.subscribe();
         // The sender lives as long as `self`.
@@ -292,7 +294,7 @@ impl Events {
     }
 }
 
-/// Writes an event to the journal, with fields that `journalctl` can select by.
+/// Writes an event to the journal with fields that `journalctl` can filter on.
 fn log_fields(event: &Event, text: &str) {
     let Event { kind, cluster, host, service, .. } = event;
     let (kind, service) = (kind.name(), service.as_deref());
@@ -329,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_events_are_kept_with_their_numbers() {
+    fn retains_most_recent_events_with_ids() {
         let events = Events::new("c", "a");
         (0..KEPT + 3).for_each(|n| events.keep(news(&n.to_string()).host("b").service("dns")));
         let kept = events.after(0);
@@ -342,12 +344,12 @@ mod tests {
             (&json["reporter"], &json["host"], &json["service"]),
             (&"a".into(), &"b".into(), &"dns".into())
         );
-        // 2026-12-18T02:44:20.123Z
+        // The format is, for example, 2026-12-18T02:44:20.123Z.
         assert_eq!(kept[0].time.len(), 24, "{}", kept[0].time);
     }
 
     #[test]
-    fn a_long_text_is_cut_between_letters() {
+    fn truncates_long_text_at_char_boundary() {
         let events = Events::new("c", "a");
         events.keep(news(&"ö".repeat(TEXT)));
         events.keep(news(&format!("x{}", "ö".repeat(TEXT))));
@@ -356,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn what_repeats_is_one_event_until_something_else_happens_there() {
+    fn deduplicates_consecutive_events_per_host() {
         let events = Events::new("c", "a");
         for host in ["b", "b", "c", "b"] {
             events.keep(news("again").host(host));
@@ -368,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_takes_the_place_has_the_events_and_greater_numbers() {
+    fn restarted_agent_inherits_events_and_continues_ids() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let first = Events::open(dir, "c", "a");
@@ -379,16 +381,16 @@ mod tests {
         let events = second.after(0);
         assert_eq!(events.iter().map(|event| event.text.as_str()).collect::<Vec<_>>(), ["one", "two"]);
         assert!(events[0].id < events[1].id);
-        // An agent that starts later, after a crash, does not get them.
+        // An agent that starts later, for example after a crash, does not inherit the events.
         assert!(Events::open(dir, "c", "a").after(0).is_empty());
         first.hand_over(dir, true);
         first.hand_over(dir, false);
         assert!(Events::open(dir, "c", "a").after(0).is_empty());
     }
 
-    /// Programs that read the JSON compare strings, so the documentation must list exactly these.
+    /// Consumers of the JSON match on these strings, so the documentation must list exactly the same ones.
     #[test]
-    fn the_documentation_lists_every_kind() {
+    fn documentation_lists_every_kind() {
         let page = include_str!("../../../docs/reference/events.md");
         let (_, table) = page.split_once("\n| Kind | Meaning |\n|---|---|\n").unwrap();
         let rows = table.lines().map_while(|line| line.strip_prefix("| `")?.split_once("` | "));
@@ -400,9 +402,9 @@ mod tests {
         }
     }
 
-    /// Events that the agent before has left.
+    /// Corrupts the events handed over by the previous agent.
     #[test]
-    fn damaged_events() {
+    fn damaged_events_do_not_panic() {
         let events = Events::new("c", "h1");
         for (kind, text) in [(Kind::HostGone, "h2 is gone"), (Kind::Operator, "h3 is drained")] {
             events.tell(News::new(kind, Level::Info, text).host("h2").service("dns"));

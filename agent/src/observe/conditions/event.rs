@@ -1,4 +1,4 @@
-//! The wording of the core's events, for the log, `onemac events` and `onemac replay`.
+//! Formats the core's events as text for the log, `onemac events` and `onemac replay`.
 
 use onemac_core::node::{Event, HoldReason};
 
@@ -110,7 +110,7 @@ pub fn describe(event: &Event) -> (Level, String) {
     }
 }
 
-/// Describes a hold reason without the details that only the status has.
+/// Describes a hold reason, without the extra details that are only available in the status.
 pub fn hold_text(reason: &HoldReason) -> Text {
     hold::text(reason, &HoldContext::default())
 }

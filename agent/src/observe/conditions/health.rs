@@ -1,7 +1,8 @@
-//! The reason why a service or a real server counts as unhealthy.
+//! The reason why a service or a real server is considered unhealthy.
 //!
-//! The reason travels between hosts as a string. Three fixed strings are part of the protocol, because release 0.2.0 compares
-//! them; any other string is the error of a health check. This module decodes them, so that they can be worded freely for display.
+//! The reason is sent between hosts as a string. Three fixed strings are part of the protocol, because release 0.2.0
+//! compares them. Any other string is a health check error. This module decodes the fixed strings so that their display
+//! text can change freely.
 
 use std::fmt;
 
@@ -29,7 +30,7 @@ impl<'a> Unhealthy<'a> {
         }
     }
 
-    /// Whether something is wrong. The other states are part of every normal start.
+    /// Returns whether this state indicates a problem. The other states occur during every normal startup.
     pub fn is_fault(self) -> bool {
         matches!(self, Self::Flapping | Self::Failed(_))
     }

@@ -1,4 +1,4 @@
-//! The codes and wording of the reasons why a running host does not serve.
+//! Codes and messages for the reasons why a running host is not serving.
 
 use onemac_core::node::HoldReason;
 use onemac_rules::MacAddr;
@@ -6,16 +6,16 @@ use onemac_rules::MacAddr;
 use super::codes::{Code, cluster, config, network};
 use super::text::{APPLY_CONFIG, Text, are, differing, host_down_advice};
 
-/// Details that the status can add to a hold reason. The event log has none of them.
+/// Extra details about a hold reason. They are available in the status but not in the event log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HoldContext {
     /// Name of the VIP interface.
     pub interface: Option<String>,
     /// Whether that interface is known to have no carrier.
     pub no_carrier: bool,
-    /// Time since it last received a frame from another machine, if it ever has.
+    /// Seconds since the interface last received a frame from another machine, if it ever has.
     pub silent_s: Option<u64>,
-    /// Config keys in which the hosts named by the reason differ from this host.
+    /// Config keys that differ between this host and the hosts named in the reason.
     pub differing_keys: Vec<String>,
     /// Whether at least half of the cluster is silent.
     pub partitioned: bool,

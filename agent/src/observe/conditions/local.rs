@@ -1,4 +1,4 @@
-//! Faults of this host's agent and director, and their wording.
+//! Faults in this host's agent and director, and their messages.
 
 use std::net::IpAddr;
 

@@ -1,15 +1,16 @@
-//! Conditions: what can be wrong with a cluster or a host, as data.
+//! Structured representation of the problems that a cluster or host can have.
 //!
-//! Detection code builds a [`Condition`]. Its [`Code`], [`Severity`] and subject are for programs; its text is for people, and
-//! nothing may depend on it.
+//! Detection code builds a [`Condition`]. Its [`Code`], [`Severity`] and subject are machine-readable. Its text is only
+//! for display, and nothing may depend on it.
 //!
 //! - `codes` is the table of stable codes, with the explanations that `onemac explain` prints.
-//! - `text` turns conditions into text, with `hold`, `local` and `rotation` for three groups of them.
-//! - `event` does the same for the core's events.
-//! - `health` decodes the reason why a service counts as unhealthy.
+//! - `text` formats conditions as text, delegating three groups of them to `hold`, `local` and `rotation`.
+//! - `event` formats the core's events.
+//! - `health` decodes the reason why a service is considered unhealthy.
 //! - `reference` renders the table for the terminal and for the manual.
 //!
-//! Warnings from the kernel and probe modules still carry their own text, and get their code from their key or kind.
+//! Warnings from the kernel and probe modules still carry their own text, and their code is derived from their key or
+//! kind.
 
 pub mod codes;
 pub mod event;
@@ -32,22 +33,23 @@ pub use self::text::{Text, host_state, subject_state};
 use crate::config::secret::SecretId;
 use crate::control::messages::{About, Problem};
 
-/// Something that is wrong with the cluster or with this host.
+/// A problem with the cluster or with this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// This host is running but must not serve. `outage`: no other host is serving either.
+    /// This host is running but must not serve. `outage` is set if no other host is serving either.
     Held { reason: HoldReason, context: HoldContext, outage: bool },
     /// The kernel has stopped accepting VIP traffic although the host should be serving.
     LeaseExpired,
     /// The hosts have disagreed about the membership for too long.
     NoAgreement { hosts: Vec<String> },
-    /// A peer's heartbeats have stopped. `partitioned`: at least half of the cluster is silent. `serving`: this host is serving.
+    /// A peer's heartbeats have stopped. `partitioned` is set if at least half of the cluster is silent, and `serving`
+    /// is set if this host is serving.
     HostDown { host: String, silent_s: u64, partitioned: bool, serving: bool },
     /// No heartbeat has ever arrived from these peers.
     NeverSeen { hosts: Vec<String> },
     /// These peers are up but have not finished joining.
     Joining { hosts: Vec<String> },
-    /// These peers confirm heartbeats too slowly; each comes with its delay in milliseconds.
+    /// These peers acknowledge heartbeats too slowly. Each is listed with its delay in milliseconds.
     SlowPeers { delays_ms: Vec<(String, u64)> },
     /// These peers send heartbeats but receive nothing.
     CannotReceive { hosts: Vec<String> },
@@ -67,9 +69,9 @@ pub enum Condition {
     ConfigMismatch { hosts: Vec<String>, keys: Vec<String> },
     /// These hosts take part in gossip but are missing from this host's configuration.
     UnlistedHosts { hosts: Vec<String>, keys: Vec<String> },
-    /// This host has loaded a new configuration that these peers have not.
+    /// This host has loaded a new configuration, but these peers have not.
     ConfigPendingOnPeers { hosts: Vec<String> },
-    /// These peers have loaded a new configuration that this host has not.
+    /// These peers have loaded a new configuration, but this host has not.
     ConfigPendingHere { hosts: Vec<String> },
     /// No host is eligible to serve a service.
     ServiceUnserved { service: String },
@@ -81,12 +83,12 @@ pub enum Condition {
     RealServerUnhealthy { service: String, server: String, reason: String },
     /// A subsystem of this agent has a fault.
     Local(LocalFault),
-    /// A secret rotation is unfinished. `accepted` lists this host's secrets, the newest first.
+    /// A secret rotation is in progress. `accepted` lists this host's secrets, newest first.
     SecretRotation { accepted: Vec<SecretId>, file: String, stage: RotationStage },
     /// These peers run an older release, which supports only `cluster_protocol`.
     MixedVersions { hosts: Vec<String>, cluster_protocol: u8, own_protocol: u8 },
-    /// Without this host, the `remaining` hosts would have no quorum. Starting one of the `absent` hosts would restore it if
-    /// `one_suffices`; otherwise it takes several.
+    /// Without this host, the `remaining` hosts would have no quorum. `one_suffices` is set if starting just one of the
+    /// `absent` hosts would restore it.
     LeavingLosesQuorum {
         host: String,
         remaining: Vec<String>,
@@ -96,7 +98,7 @@ pub enum Condition {
     },
 }
 
-/// Why a host normally takes no new clients of a service.
+/// The reason why a host would normally not accept new clients for a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Excluded {
     Leaving,
@@ -107,13 +109,13 @@ pub enum Excluded {
 /// What has happened to the clients of a service that is unhealthy on a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failover {
-    /// They have moved to healthy hosts.
+    /// Clients have moved to healthy hosts.
     Moved,
-    /// They stay, because the only healthy hosts are drained.
+    /// Clients stay on this host because the only healthy hosts are drained.
     HealthyHostDrained,
-    /// They stay, because no host is healthy.
+    /// Clients stay on this host because no host is healthy.
     NoHealthyHost,
-    /// No host accepts them.
+    /// No host is accepting the clients.
     Unserved,
 }
 
@@ -173,7 +175,7 @@ impl Condition {
         }
     }
 
-    /// Returns the host, service or real server, for conditions that many of them can have at once.
+    /// Returns the affected host, service or real server, for conditions that can apply to several of them at once.
     pub fn subject(&self) -> Option<About> {
         let state = self.kind();
         match self {
@@ -187,7 +189,7 @@ impl Condition {
         }
     }
 
-    /// Returns the `kind` of the status and of the metrics, which predates codes.
+    /// Returns the legacy `kind` used in the status and metrics, which predates codes.
     fn kind(&self) -> &'static str {
         match self {
             Self::Held { .. } => codes::HELD_KIND,

@@ -1,4 +1,4 @@
-//! The table of codes as text, for `onemac explain` and for docs/reference/conditions.md.
+//! Renders the table of codes as text for `onemac explain` and docs/reference/conditions.md.
 
 use super::codes::{Code, SECTIONS};
 use crate::util::names::folded;
@@ -16,7 +16,7 @@ pub fn list() -> String {
     SECTIONS.iter().map(section).collect::<Vec<_>>().join("\n")
 }
 
-/// Explains one code.
+/// Returns the explanation of one code.
 pub fn explain(code: &Code) -> String {
     let paragraph = |text: &str| folded(text.split(' '), WIDTH, 0).join("\n");
     let action = format!("What to do: {}", code.action);

@@ -1,4 +1,4 @@
-//! The stages of a secret rotation, and their wording.
+//! The stages of a secret rotation and their messages.
 
 use super::text::Text;
 use crate::config::secret::SecretId;
@@ -18,7 +18,8 @@ pub enum RotationStage {
     NotDroppedOnPeers { hosts: Vec<String> },
 }
 
-/// `accepted` lists this host's secrets, the newest first; `file` is its secret file.
+/// Returns the message for a rotation stage. `accepted` lists this host's secrets, newest first, and `file` is the path
+/// of its secret file.
 pub(super) fn text(accepted: &[SecretId], file: &str, stage: &RotationStage) -> Text {
     let ids: Vec<String> = accepted.iter().map(ToString::to_string).collect();
     let (new, old) = (ids.first().map_or("", String::as_str), ids.last().map_or("", String::as_str));

@@ -73,7 +73,7 @@ fn untyped_problem_gets_its_code_from_its_kind() {
     assert_eq!(problem().code(&network::ARP_REPLIES_BLOCKED).kind("router").code, "arp-replies-blocked");
 }
 
-/// Hosts of release 0.2.0 send and compare exactly these strings.
+/// Hosts running release 0.2.0 send and compare exactly these strings.
 #[test]
 fn health_reasons_keep_their_wire_format() {
     assert_eq!(Unhealthy::decode("its check has no result yet"), Unhealthy::Pending);
@@ -82,7 +82,7 @@ fn health_reasons_keep_their_wire_format() {
     assert_eq!(faults, [false, false, true, true]);
 }
 
-/// Returns the keys that a source file raises warnings with, where they are literals or constants of that file.
+/// Returns the warning keys used in a source file, provided that they are literals or constants defined in that file.
 fn warning_keys(source: &str) -> Vec<String> {
     let source: String = source.split("#[cfg(test)]\nmod tests").next().unwrap().split_whitespace().collect();
     let calls = ["raise", "raise_for", "raise_warning", "set"].map(|method| format!("warnings.{method}("));

@@ -1,10 +1,10 @@
-//! The wording of conditions.
+//! Formats conditions as human-readable text.
 
 use std::fmt;
 
 use super::{Condition, Excluded, Failover, Unhealthy, hold, rotation};
 
-/// A condition in words.
+/// The human-readable description of a condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Text {
     /// What has happened, and to which object.
@@ -180,7 +180,7 @@ impl Condition {
     }
 }
 
-/// Completes a sentence that starts with a host.
+/// Formats the reason as the rest of a sentence that starts with a host name.
 impl fmt::Display for Excluded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

@@ -1,7 +1,7 @@
-//! The table of condition codes. A code never changes once it has been released; its texts may.
+//! The table of condition codes. A code never changes once it has been released, but its text may.
 //!
-//! To add a warning, add an entry to the section that it belongs to, list the warning's key among the entry's kinds, and
-//! regenerate the reference page (see its first lines).
+//! To add a warning, add an entry to the appropriate section, list the warning's key among the entry's kinds, and
+//! regenerate the reference page using the command at the top of that page.
 
 /// Declares a constant for each entry, and `ALL`. An entry is `NAME "code" ["kind", ...] "title" "meaning" "action";`.
 macro_rules! codes {
@@ -21,7 +21,7 @@ pub mod service;
 /// The `kind` of every condition that keeps this host from serving.
 pub const HELD_KIND: &str = "holds back";
 
-/// All codes, under the headings of the reference page.
+/// All codes, grouped by the headings of the reference page.
 pub const SECTIONS: &[(&str, &[&Code])] = &[
     ("Cluster membership", cluster::ALL),
     ("Services and real servers", service::ALL),
@@ -35,7 +35,7 @@ pub const SECTIONS: &[(&str, &[&Code])] = &[
 pub struct Code {
     /// The stable name, such as `gateway-unreachable`.
     pub id: &'static str,
-    /// The warning keys and `kind` values that have this code.
+    /// The warning keys and `kind` values that map to this code.
     pub kinds: &'static [&'static str],
     pub title: &'static str,
     /// What has happened, and what it means for clients.
@@ -52,7 +52,8 @@ impl Code {
         Code::all().find(|code| code.id == id)
     }
 
-    /// Returns the warning key and `kind` that a condition with this code is reported under; empty if there is none.
+    /// Returns the warning key and `kind` under which a condition with this code is reported, or an empty string if
+    /// there is none.
     pub fn kind(&self) -> &'static str {
         self.kinds.first().copied().unwrap_or_default()
     }
