@@ -1,5 +1,5 @@
-//! Packets and ARP questions for the shared addresses that come by other devices than the service device: no rule has
-//! judged them there, so they are dropped.
+//! Drops packets and ARP requests for the VIPs that arrive on an interface other than the service interface, because
+//! they have bypassed the slice and lease checks.
 
 use std::net::IpAddr;
 
@@ -9,21 +9,21 @@ use super::{
 };
 use crate::model::*;
 
-/// Set of devices that lead only to this host's own containers and the like.
+/// Name of the set of internal interfaces, which lead only to this host's own containers, VMs and similar.
 pub(crate) const INSIDE: &str = "inside";
-/// Maximum number of such devices; more stay closed.
+/// Maximum number of internal interfaces. Any further ones remain blocked.
 pub const INSIDE_MAX: usize = 1024;
 const OTHER_DEVICE: &str = "other_device";
 const ND_ADVERT: Value = Value::Named(136, "nd-neighbor-advert");
 
 impl Plan<'_> {
-    /// The inet table, behind the chains on the devices.
+    /// Builds the inet table, which packets reach after the per-interface chains.
     pub(super) fn arrival(&self) -> Table {
         let mut sets = self.vips_once_more();
         sets.push(Set {
             name: INSIDE.into(),
             key: KeyType::Device,
-            // Fixed, because the elements change with the host's devices: a set of another size would have to be made anew.
+            // Use a fixed size. The elements change with the host's interfaces, and resizing a set means recreating it.
             size: Some(INSIDE_MAX as u32),
             timeout: Timeout::Never,
             data: None,
@@ -121,7 +121,7 @@ impl Plan<'_> {
         rules
     }
 
-    /// The table for ARP, which no other family can judge on all devices.
+    /// Builds the ARP table. No other family can filter ARP on all interfaces.
     pub(super) fn questions_elsewhere(&self) -> Option<Table> {
         if self.vips4.is_empty() {
             return None;
@@ -180,7 +180,8 @@ impl Plan<'_> {
 
     fn other_devices(&self) -> Vec<Rule> {
         let service = || Value::Name(self.wanted.device.clone());
-        // With one shared address of an IP version, the host's own traffic of that version ends at the first comparison.
+        // If there is only one VIP of an IP version, the host's own traffic of that version leaves the rule at the
+        // first comparison.
         let elsewhere = |perhaps: Option<Statement>, address, vips: &str| {
             let judge = [
                 Statement::Compare(Expr::InputName, Op::Ne, service()),
@@ -206,7 +207,7 @@ impl Plan<'_> {
         self.wanted.inside.iter().copied().take(INSIDE_MAX).map(element).collect()
     }
 
-    /// The sets of the shared addresses again: each set belongs to one table.
+    /// Builds copies of the VIP sets, because a set cannot be shared between tables.
     fn vips_once_more(&self) -> Vec<Set> {
         let mut sets = Vec::new();
         if !self.vips4.is_empty() {

@@ -11,19 +11,21 @@
 use super::{Plan, VIPS4, VIPS6, accept, chain, goto, hooked, rule};
 use crate::model::*;
 
-/// Packet priority of frames that have had the early pass. The turn resets it.
+/// Packet priority that tags frames that went through the early pass. The turn through the macvlan interface resets it.
 const EARLY_PASS: u32 = u32::from_be_bytes(*b"brn0");
-/// Before defragmentation at -400: a reassembled packet would have ports, and other hosts would see fragments without them.
+/// Hook priority ahead of defragmentation (-400). Otherwise this host would see a reassembled packet with ports, while
+/// other hosts would see fragments without them.
 const BEFORE_DEFRAGMENTATION: i32 = -450;
 const REENTERED: &str = "reentered";
 
 impl Plan<'_> {
-    /// Mark of a frame on its turn, unless it has the mark of a moving slice. The ingress chain removes it.
+    /// Returns the mark for a frame that is looped through the macvlan interface, unless it already has the mark of a
+    /// moving slice. The ingress chain removes it.
     fn reentry_mark(&self) -> u32 {
         self.must_be_known() ^ 1
     }
 
-    /// Chain of the inet table for the early pass.
+    /// Builds the inet table's chain for the early pass.
     pub(super) fn early_pass(&self) -> Option<Chain> {
         self.wanted.indexes.macvlan_on_bridge?;
         let destination = |op, mac| Statement::Compare(Expr::Field(Field::EtherDaddr), op, Value::Mac(mac));
@@ -61,7 +63,7 @@ impl Plan<'_> {
         ))
     }
 
-    /// Rules that send an accepted frame on its turn.
+    /// Returns the rules that loop an accepted frame through the macvlan interface.
     pub(super) fn reenter(&self) -> Vec<Rule> {
         let Some(macvlan) = self.wanted.indexes.macvlan_on_bridge else { return Vec::new() };
         let had_early_pass = || Statement::Compare(Expr::Priority, Op::Eq, Value::Number(EARLY_PASS));
@@ -84,7 +86,7 @@ impl Plan<'_> {
         ]
     }
 
-    /// First rules of the ingress chain, for frames that are back from their turn.
+    /// Returns the first rules of the ingress chain, which handle frames returning from the macvlan interface.
     pub(super) fn back_from_reentry(&self) -> Vec<Rule> {
         if self.wanted.indexes.macvlan_on_bridge.is_none() {
             return Vec::new();
@@ -119,8 +121,9 @@ impl Plan<'_> {
         ))
     }
 
-    /// Rule for frames that another bridge of this host forwards between its guests and the cluster. The IP stack never gets
-    /// them, because they are for another MAC address; it would get those for a multicast address.
+    /// Returns the rule for frames that another bridge on this host forwards between its guests and the cluster. They
+    /// never reach the IP stack because they are for another MAC address. This does not hold for a multicast cluster
+    /// MAC, which gets no such rule.
     pub(super) fn on_other_bridge(&self) -> Option<Rule> {
         (!self.wanted.cluster_mac.is_group()).then(|| {
             rule(
@@ -135,7 +138,7 @@ impl Plan<'_> {
                     ),
                 ]
                 .into_iter()
-                // Without it the frame could be translated to a container. A rule with `notrack` does not load conntrack.
+                // Without `notrack` the frame could be NATed to a container. Using it does not load conntrack.
                 .chain([Statement::NoTrack, accept()])
                 .collect(),
             )

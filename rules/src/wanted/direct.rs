@@ -1,6 +1,7 @@
-//! Services that are forwarded without translation: the frame is sent to the real server's MAC address, before routing.
+//! Direct routing: services that are forwarded without NAT by sending the frame to the real server's MAC address,
+//! before routing.
 //!
-//! A map keeps the server of each TCP connection, in case the slots change while it lasts.
+//! A map records the server of each TCP connection, in case the slots change during its lifetime.
 
 use std::{
     net::{IpAddr, Ipv6Addr},
@@ -19,41 +20,43 @@ use super::{
 };
 use crate::model::*;
 
-/// A TCP connection of a client with a real server.
+/// A TCP connection between a client and a real server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeptConnection {
-    /// The client's address and port. Of an IPv6 address that was read from the rules the first four bytes are missing: zero.
+    /// The client's address and port. In an IPv6 address read back from the rules, the first four bytes are zero
+    /// because they are not stored.
     pub client: (IpAddr, u16),
-    /// The shared address and port.
+    /// The VIP and port.
     pub at: (IpAddr, u16),
-    /// The number of the real server.
+    /// ID of the real server.
     pub server: u32,
 }
 
-/// Number of TCP connections in the first map. The size is fixed, so that the agent of another release can go on with
-/// the map; a second map has the rest of [`Wanted::connections`](super::Wanted::connections).
+/// Capacity of the first connection map. The size is fixed so that an agent of another release can reuse the map. A
+/// second map provides the rest of [`Wanted::connections`](super::Wanted::connections).
 const CONNECTIONS: u32 = 131_072;
-/// Time after which a silent connection is forgotten, and goes by the slots.
+/// Time after which an idle connection is forgotten. Its packets are then forwarded according to the slots.
 const SILENT: Duration = Duration::from_secs(15 * 60);
-/// Flag in the server number of a connection that ends.
+/// Flag set in the stored server ID of a closing connection.
 const CLOSING: u32 = 1 << 31;
-/// The same for connections that end, and for those of which only one packet has come: anybody can send many such packets.
+/// Timeout for closing connections, and for those that have sent only one packet, because anyone can send many such
+/// packets.
 const BRIEF: Duration = Duration::from_secs(60);
 
-/// Maximum number of copied ICMP errors per second to the servers of a service.
+/// Maximum number of ICMP errors per second that are copied to the servers of a service.
 const COPIED_ERRORS: u32 = 10_000;
 
 /// Chain for packets that this host serves itself.
 pub(super) const HERE: &str = "here";
 const DIRECTED: &str = "directed";
 
-/// The connection of an element of the maps of connections, and whether it ends or has ended.
+/// Decodes an element of the connection maps. Returns the connection and whether it is closing or closed.
 pub(crate) fn connection(key: &[u8], number: &[u8]) -> Option<(KeptConnection, bool)> {
     let server = u32::from_ne_bytes(*number.first_chunk()?);
     let (ends, [a, b, c, d]) = key.split_last_chunk()?;
     let (client, vip): (IpAddr, IpAddr) = match ends.len() {
         8 => (<[u8; 4]>::try_from(&ends[..4]).ok()?.into(), <[u8; 4]>::try_from(&ends[4..]).ok()?.into()),
-        // The end of the client's address; the shared one is not in the key.
+        // The key holds only the last 12 bytes of the client's address, and not the VIP.
         12 => {
             let mut client = [0; 16];
             client[4..].copy_from_slice(ends);
@@ -65,7 +68,7 @@ pub(crate) fn connection(key: &[u8], number: &[u8]) -> Option<(KeptConnection, b
     Some((KeptConnection { client, at, server: server & !CLOSING }, server & CLOSING != 0))
 }
 
-/// The key of a connection in these maps; `None` if its ends are of two IP versions.
+/// Encodes a connection as a key for the connection maps. Returns `None` if its endpoints have different IP versions.
 pub(crate) fn connection_key(client: (IpAddr, u16), at: (IpAddr, u16)) -> Option<Vec<u8>> {
     let ends = match (client.0, at.0) {
         (IpAddr::V4(client), IpAddr::V4(at)) => [client.octets(), at.octets()].concat(),
@@ -76,12 +79,13 @@ pub(crate) fn connection_key(client: (IpAddr, u16), at: (IpAddr, u16)) -> Option
 }
 
 impl Forward {
-    /// Traffic to a server, by the counters of its chains. Packets that are dropped for want of a MAC address do not count.
+    /// Returns the traffic sent to a server, from the counters in its chains. Packets dropped because its MAC address
+    /// is unknown are not counted.
     pub(super) fn sent_directly(&self, server: &RealServer, counters: &Counters) -> Option<Sent> {
         (server.at != ServerPlace::Unknown).then_some(())?;
         let of = |chain: String| counters.get(&chain).map_or(&[][..], Vec::as_slice);
-        // The last counter has the packets that go on from there; those before it, in the first chain, have segments
-        // that open connections.
+        // In the first chain, the last counter counts the packets forwarded from that chain, and the earlier ones count
+        // segments that open connections.
         let (last, opening) = of(self.server_chain(server)).split_last()?;
         let others = [self.beginning_chain(server), self.staying_chain(server), self.closing_chain(server)];
         let others = others.map(of);
@@ -107,7 +111,7 @@ impl Forward {
 }
 
 impl Plan<'_> {
-    /// Sets and maps for `direct` in the netdev table.
+    /// Builds the netdev table's sets and maps for direct routing.
     pub(super) fn direct_sets(&self) -> Vec<Set> {
         let mut sets = Vec::new();
         if self.forwards(Forwarding::Direct).next().is_none() {
@@ -175,10 +179,11 @@ impl Plan<'_> {
         sets
     }
 
-    /// Rules before delivery, for the services that are forwarded from here. `None` if there are none.
+    /// Returns the rules that run before local delivery to divert directly routed services, or `None` if there are no
+    /// such services.
     pub(super) fn direct_first(&self) -> Option<Vec<Rule>> {
         self.forwards(Forwarding::Direct).next()?;
-        // Packets that clients send by their router, for other addresses, belong to no service here.
+        // In router mode, packets that clients send to other addresses do not belong to any service.
         let to_vip = |of: &Version| self.wanted.router.then(|| of.for_vip());
         let first =
             |of: &Version| [of.is_this()].into_iter().chain(to_vip(of)).chain([of.first.clone()]).collect();
@@ -212,7 +217,7 @@ impl Plan<'_> {
         Some(rules)
     }
 
-    /// The chains for `direct`, and `as_own`, the rules by which packets are delivered here.
+    /// Builds the chains for direct routing, and the chain for local delivery from the rules in `as_own`.
     pub(super) fn direct_chains(&self, as_own: Vec<Rule>) -> Vec<Chain> {
         let why = "Packets that this host serves itself.";
         let mut chains = vec![chain(HERE, "served here", why, as_own)];
@@ -272,8 +277,9 @@ impl Plan<'_> {
         chain(&forward.own("direct"), "to the real servers", why, rules)
     }
 
-    /// An ICMP error quotes a packet of the server, with the ends of the connection the other way round than the map
-    /// has them. So every server gets the error, and those without the connection drop it.
+    /// Builds the chain that copies an ICMP error to every server. The error quotes a packet from the server, so its
+    /// endpoints are reversed and cannot be looked up in the connection map. Servers that do not have the connection
+    /// drop the error.
     fn errors_to_all(&self, forward: &Forward) -> Option<Chain> {
         let way = |server: &RealServer| match server.at {
             ServerPlace::Mac(mac) => Some((mac, self.wanted.device_mac)),
@@ -299,7 +305,8 @@ impl Plan<'_> {
         Some(chain(&forward.own("errors_to_all"), "errors, to every real server", why, rules))
     }
 
-    /// Rules for a slice that goes to another director: TCP connections that this host serves itself stay here.
+    /// Returns the rules for a slice that is moving to another director. They keep the TCP connections that this host
+    /// serves itself on this host.
     pub(super) fn connections_here(&self, service: &Service) -> Vec<Rule> {
         let why = "Look up the server of a known connection.";
         let mut rules: Vec<Rule> = self
@@ -320,7 +327,7 @@ impl Plan<'_> {
         rules
     }
 
-    /// All maps of connections, the first of each IP version before the second.
+    /// Returns all connection maps, with the primary maps of both IP versions before the overflow maps.
     fn connection_maps(&self) -> impl Iterator<Item = (Version, &'static str)> {
         [0, 1].into_iter().flat_map(|n| self.versions().map(move |of| (of, n))).map(|(of, n)| {
             let map = of.connections[n];
@@ -328,8 +335,8 @@ impl Plan<'_> {
         })
     }
 
-    /// Four chains: for new clients, for the first packets of TCP connections, for connections that go on, and for those
-    /// that end. Most packets meet the third alone.
+    /// Builds a real server's four chains: for new clients, for the first packets of TCP connections, for established
+    /// connections, and for closing connections. Most packets traverse only the third.
     fn direct_server(&self, forward: &Forward, server: &RealServer) -> [Chain; 4] {
         let (staying, closing) = (forward.staying_chain(server), forward.closing_chain(server));
         let beginning = forward.beginning_chain(server);
@@ -393,7 +400,7 @@ impl Plan<'_> {
         };
         new.push(last.clone());
         let remember = |rules: &mut Vec<Rule>, last: &Rule, id: u32, time: Option<Duration>| {
-            // A packet whose connection finds room in a map leaves by the same rule: most packets meet no other.
+            // Store the connection and forward the packet in the same rule, so that most packets hit no other rule.
             for (version, map) in self.connection_maps() {
                 let keep = Statement::Keep(map.into(), version.ends(), id, time);
                 let statements = [version.is_this(), keep].into_iter().chain(last.statements.clone());
@@ -405,7 +412,7 @@ impl Plan<'_> {
             });
         };
         let last = match server.at {
-            // This host's stack knows none of the connections, and answers with a reset.
+            // The local TCP stack does not know these connections, so it replies with a reset.
             ServerPlace::Gone(_) => rule(
                 "The server has been removed, so its clients must get a reset.",
                 "reset by this host",
@@ -454,7 +461,7 @@ fn send(why: &str, to: MacAddr, from: MacAddr) -> Rule {
     )
 }
 
-/// Name of the set of a service's ports as ICMP errors of one IP version quote them.
+/// Returns the name of the set that holds a service's ports as quoted in ICMP errors of one IP version.
 fn quoted_set(service: &Service, of: &Version) -> String {
     format!("{}_{}", if of.is_v4 { "quoted4" } else { "quoted6" }, service.name)
 }

@@ -1,12 +1,13 @@
-//! Rules for outgoing frames: the agent's renewals of the lease, the mask, and the guards of the shared addresses.
+//! Rules for outgoing frames: lease renewals from the agent, source MAC masking, and guards for the VIPs.
 
 use super::{EGRESS, ND_ANNOUNCING, Plan, VIPS4, VIPS6, drop, rule};
 use crate::model::*;
 
-/// After other programs' chains, so that their changes are masked too.
+/// Run after the chains of other software, so that their changes are masked too.
 pub(super) const EGRESS_PRIORITY: i32 = 500;
 
-/// Link-layer address in the first option of a neighbour advertisement (RFC 4861, 4.6.1), behind 2 bytes of type and length.
+/// Link-layer address in the first option of a neighbour advertisement (RFC 4861, 4.6.1), after 2 bytes of type and
+/// length.
 pub(super) const ND_LINK_ADDRESS: RawField = RawField { base: Base::Network, offset: 66, len: 6 };
 
 impl Plan<'_> {
@@ -56,8 +57,9 @@ impl Plan<'_> {
         }
     }
 
-    /// The mask again, hooked to the shared device. On Linux 6.18, not on 6.12, chains follow names: renaming the
-    /// service device removes the other mask from it, until the agent has made it anew.
+    /// Builds a second masking chain, attached to the macvlan interface. On Linux 6.18 (but not 6.12) chains are bound
+    /// to interface names, so renaming the service interface detaches the main masking chain until the agent recreates
+    /// it.
     pub(super) fn mask(&self) -> Option<Chain> {
         self.wanted.second_mask.then(|| Chain {
             name: "mask".into(),

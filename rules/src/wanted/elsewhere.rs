@@ -1,20 +1,20 @@
-//! Connections that are known to live on other hosts, which an heir must not reset.
+//! Connections that are known to be on other hosts, which a slice's new owner must not reset.
 //!
-//! The lists come from the caller. Only the chain `heir` looks at these sets.
+//! The caller supplies the lists. Only the `heir` chain uses these sets.
 
 use std::net::IpAddr;
 
 use super::{Plan, Wanted};
 use crate::model::*;
 
-/// Maximum number of other hosts' connections that a host can know, for IPv4 and IPv6 clients each. The kernel refuses
-/// more, and with them the whole transaction.
+/// Maximum number of other hosts' connections that can be stored per IP version. Exceeding it makes the kernel reject
+/// the whole transaction.
 pub const ELSEWHERE_MAX: usize = 65_536;
 
 pub(crate) const ELSEWHERE4: &str = "elsewhere4";
 pub(crate) const ELSEWHERE6: &str = "elsewhere6";
 
-/// The set of one IP version.
+/// Describes the set for one IP version.
 struct Version {
     set: &'static str,
     key: KeyType,
@@ -37,14 +37,14 @@ const VERSIONS: [Version; 2] = [
     },
 ];
 
-/// IP versions whose connections are followed.
+/// Returns the IP versions whose connections are tracked.
 fn followed(wanted: &Wanted) -> impl Iterator<Item = &'static Version> {
     let tracked = wanted.services.iter().any(|service| service.tracked);
     VERSIONS.iter().filter(move |version| tracked && wanted.vips.iter().any(version.is))
 }
 
 impl Version {
-    /// Clients of this version as elements.
+    /// Converts the clients of this IP version to set elements.
     fn elements<'a>(&self, clients: impl Iterator<Item = &'a (IpAddr, u16)>) -> Vec<Element> {
         let key = |&(address, port)| match address {
             IpAddr::V4(v4) => Key::Ipv4Port(v4, port),
@@ -73,7 +73,7 @@ impl Plan<'_> {
     }
 }
 
-/// Changes of the sets from one state to another.
+/// Returns the set edits needed to get from `from` to `to`.
 pub(super) fn edits(from: &Wanted, to: &Wanted) -> impl Iterator<Item = Edit> {
     followed(to).map(|version| Edit {
         set: version.set.into(),
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_listed_by_ip_version_of_the_shared_addresses() {
+    fn lists_clients_only_for_ip_versions_with_a_vip() {
         let clients = [("198.51.100.7", 4000), ("2001:db8:1::7", 4000)];
         let listed = |vips: &[&str], tracked| {
             let rules = ruleset(&wanted(vips, tracked, &clients));
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_is_changed() {
+    fn edits_contain_only_differences() {
         let from = wanted(&VIPS, true, &[("198.51.100.7", 1), ("198.51.100.7", 2), ("2001:db8:1::7", 1)]);
         let to = wanted(&VIPS, true, &[("198.51.100.7", 2), ("198.51.100.8", 1), ("2001:db8:1::7", 1)]);
         let [v4, v6] = &edits(&from, &to).collect::<Vec<_>>()[..] else { panic!("one of each version") };
@@ -134,14 +134,15 @@ mod tests {
         assert!(v6.is_empty() && edits(&to, &to).all(|edit| edit.is_empty()));
     }
 
-    /// As nft does it: the port in the register behind the address, and the key filled up to whole registers.
+    /// Matches nft's layout: the port is in the register after the address, and the key is padded to whole registers.
     #[test]
-    fn client_and_port_are_looked_up_side_by_side() {
+    fn address_and_port_use_adjacent_registers() {
         let rules = ruleset(&wanted(&VIPS, true, &[("198.51.100.7", 4000), ("2001:db8:1::7", 4000)]));
         let table = &rules.tables[0];
         let chain = table.chain("heir").unwrap();
         let texts = ["ip saddr . tcp sport @elsewhere4", "ip6 saddr . tcp sport @elsewhere6"];
-        // Address from, its length and register; then the port's register: NFT_REG32_01, NFT_REG_2.
+        // Offset, length and register of each load, first the address and then the port. The port's register is
+        // NFT_REG32_01 for IPv4 and NFT_REG_2 for IPv6.
         let loads = [[(12, 4, 1), (0, 2, 9)], [(8, 16, 1), (0, 2, 2)]];
         for (rule, (text, loads)) in chain.rules.iter().zip(texts.iter().zip(loads)) {
             let start = "tcp flags != syn / fin,syn,rst,ack";
@@ -160,7 +161,7 @@ mod tests {
                     (number(offset), number(len), number(sys::NFTNL_EXPR_PAYLOAD_DREG))
                 })
                 .collect();
-            // The flags come first.
+            // Skip the first load, which is the TCP flags.
             assert_eq!(found[1..], loads, "{text}");
         }
         let key = |name: &str| {

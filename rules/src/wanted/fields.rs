@@ -1,4 +1,4 @@
-//! Places of the fields that the rules compare and hash, and numbers of protocols.
+//! Offsets of the header fields that the rules compare and hash, and protocol numbers.
 
 use super::{Affinity, QUOTED4, QUOTED6};
 use crate::model::*;
@@ -10,43 +10,44 @@ pub(super) const IP6: Value = Value::Named2(0x86dd, "ip6");
 /// The first byte of an IPv4 header without options: version 4, 5 words.
 pub(super) const IP4_FIRST: RawField = RawField { base: Base::Network, offset: 0, len: 1 };
 pub(super) const IP4_PLAIN: u8 = 0x45;
-/// The fields that the first look needs, as raw bytes: their names would make nft look at the frame's
-/// protocol before, which costs more than the first byte of the header.
+/// The fields that the fast path needs, as raw bytes. Using their names would make nft check the frame's protocol
+/// first, which costs more than checking the first byte of the header.
 pub(super) const IP4_PROTOCOL: RawField = RawField { base: Base::Network, offset: 9, len: 1 };
 pub(super) const IP4_SADDR: RawField = RawField { base: Base::Network, offset: 12, len: 4 };
 pub(super) const IP4_DADDR: RawField = RawField { base: Base::Network, offset: 16, len: 4 };
 
-/// Last four bytes of the source and of the destination of an IPv6 packet.
+/// Last four bytes of the source and destination addresses of an IPv6 packet.
 pub(super) const IP6_SADDR_END: RawField = RawField { base: Base::Network, offset: 20, len: 4 };
 pub(super) const IP6_DADDR_END: RawField = RawField { base: Base::Network, offset: 36, len: 4 };
-/// Next header of an IPv6 packet. In IPv4 these bits are flags, and the beginning of a fragment's offset.
+/// Next Header field of an IPv6 packet. In IPv4, this byte holds the flags and the start of the fragment offset.
 pub(super) const IP6_NEXT: RawField = RawField { base: Base::Network, offset: 6, len: 1 };
 /// RFC 8200, 4.6.
 pub(super) const DESTINATION_OPTIONS: u8 = 60;
 
-/// Tests for packets that are no fragments, and so have their ports, if any.
+/// Match unfragmented packets, whose ports (if the protocol has any) are therefore present.
 pub(super) const WHOLE4: Statement = Statement::Compare(Expr::Ip4Fragment, Op::Eq, Value::Zero);
 pub(super) const WHOLE6: Statement = Statement::Compare(Expr::Ip6Fragment, Op::Eq, Value::Missing);
 
-/// The target address in a neighbour solicitation or advertisement: 40 bytes of IPv6 header, 8 of ICMPv6
-/// (RFC 4861, 4.3). Counted from the network header, because newer nft rewrites the same bytes counted from
-/// the transport header into a typed field that it then refuses to look up in a set of raw bytes.
+/// The target address in a neighbour solicitation or advertisement, after 40 bytes of IPv6 header and 8 of ICMPv6 (RFC
+/// 4861, 4.3). The offset is relative to the network header. If it were relative to the transport header, newer
+/// versions of nft would convert it to a typed field and then refuse to look it up in a set of raw bytes.
 pub(super) const ND_TARGET: RawField = RawField { base: Base::Network, offset: 48, len: 16 };
 
-/// Destination of the packet that an ICMP error quotes: 8 bytes of ICMP, then 16 into the quoted IPv4
-/// header. The options of the quoted header come later and do not move it (RFC 792).
+/// Destination address of the packet quoted in an ICMP error, after 8 bytes of ICMP header and 16 of the quoted IPv4
+/// header. Options in the quoted header come later and do not affect the offset (RFC 792).
 pub(super) const QUOTED_DADDR: RawField = RawField { base: Base::Transport, offset: 24, len: 4 };
-/// The same for ICMPv6: 8 bytes, then 24 into the quoted header (RFC 4443, RFC 8200).
+/// Destination address of the packet quoted in an ICMPv6 error, after 8 bytes of ICMPv6 header and 24 of the quoted
+/// header (RFC 4443, RFC 8200).
 pub(super) const QUOTED_DADDR6: RawField = RawField { base: Base::Transport, offset: 32, len: 16 };
 
-/// Places of protocol and source port in a packet that an ICMP error quotes: after 8 bytes of ICMP and a header without
-/// options.
+/// Offsets of the protocol and source port of the packet quoted in an ICMP error, assuming 8 bytes of ICMP header and
+/// an IP header without options.
 #[derive(Clone, Copy)]
 pub(super) struct QuotedPort {
     pub map: &'static str,
     pub protocol: RawField,
     pub port: RawField,
-    /// Whether it is IPv4: its header may be longer, and the packet a later fragment.
+    /// Whether this is IPv4, where the header may have options and the packet may be a non-initial fragment.
     pub is_ip4: bool,
 }
 
@@ -73,7 +74,7 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Hash input for packets without ports, or not in every fragment.
+    /// Returns the hash input for packets that have no ports, or do not have them in every fragment.
     pub fn by_address(self, affinity: Affinity) -> Hashed {
         match affinity {
             Affinity::Client | Affinity::ClientPort => Hashed::One(self.address),
@@ -94,7 +95,7 @@ const fn client4(address: Part, port: Part) -> Client {
     Client { address, network: Hashed::Masked(address), port }
 }
 
-/// The network of an IPv6 address is its first half.
+/// The subnet of an IPv6 client is the first 64 bits of its address.
 const fn client6(address: Part, at: RawField, port: Part) -> Client {
     Client { address, network: Hashed::One(Part::Raw(RawField { len: 8, ..at })), port }
 }
@@ -108,12 +109,12 @@ const IP6_DADDR: RawField = RawField { base: Base::Network, offset: 24, len: 16 
 pub(super) const PLAIN4: Client = client4(Part::Raw(IP4_SADDR), SPORT);
 pub(super) const SOURCE4: Client = client4(Part::Field(Field::IpSaddr), SPORT);
 pub(super) const SOURCE6: Client = client6(Part::Field(Field::Ip6Saddr), IP6_SADDR, SPORT);
-/// The client as the destination of an answer.
+/// The client as the destination of a reply.
 pub(super) const DESTINATION4: Client = client4(Part::Field(Field::IpDaddr), DPORT);
 pub(super) const DESTINATION6: Client = client6(Part::Field(Field::Ip6Daddr), IP6_DADDR, DPORT);
-/// Sender of an ARP question; ARP has no ports, and the one given here is never read.
+/// Sender of an ARP request. ARP has no ports, so the port given here is never read.
 pub(super) const ASKER4: Client = client4(Part::Field(Field::ArpSaddrIp), SPORT);
-/// The destination of a packet that an ICMP error quotes, and its port behind a header without options.
+/// The destination address and port of the packet quoted in an ICMP error, assuming a header without options.
 pub(super) const QUOTED4_CLIENT: Client =
     client4(Part::Raw(QUOTED_DADDR), Part::Raw(RawField { base: Base::Transport, offset: 30, len: 2 }));
 pub(super) const QUOTED6_CLIENT: Client = client6(

@@ -1,10 +1,11 @@
-//! Services of real servers: accepted packets are not delivered here, but forwarded.
+//! Services with real servers, whose accepted packets are forwarded instead of being delivered locally.
 //!
-//! A hash of the client leads to one of [`FORWARD_SLOTS`] slots, and the slot to a server. The slots are the same on every
-//! host, so any of them sends a client to the same server: a connection outlives the host that forwarded it.
+//! The client is hashed to one of [`FORWARD_SLOTS`] slots, and each slot maps to a server. All hosts have the same
+//! slots and so send a client to the same server, which lets a connection survive the failure of the host that
+//! forwarded it.
 //!
-//! Common parts of the methods: [`direct`](super::direct) sends frames on without translation, [`nat`](super::nat)
-//! translates.
+//! This module has the code shared by the forwarding methods: [`direct`](super::direct) forwards frames without
+//! translation, and [`nat`](super::nat) uses NAT.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -14,18 +15,19 @@ use super::{
 };
 use crate::model::*;
 
-/// Number of slots: a prime, as Maglev hashing needs it.
+/// Number of slots. Maglev hashing requires a prime.
 pub const FORWARD_SLOTS: u32 = 1021;
 
-/// Maximum number of servers of a service, and size of their sets. A set of another size would have to be made anew.
+/// Maximum number of servers per service. The server sets have this fixed size, because resizing a set means recreating
+/// it.
 pub(super) const SERVERS: u32 = 1024;
 
 pub(crate) const CONNECTIONS4: &str = "connections4";
 pub(crate) const CONNECTIONS6: &str = "connections6";
-/// Maps of connections that other hosts have, kept by the agent.
+/// Maps of other hosts' connections, maintained by the agent.
 pub(crate) const INHERITED4: &str = "inherited4";
 pub(crate) const INHERITED6: &str = "inherited6";
-/// Maps of connections that find no room in the first two.
+/// Overflow maps for connections that do not fit in the primary maps.
 pub(crate) const MORE_CONNECTIONS4: &str = "more_connections4";
 pub(crate) const MORE_CONNECTIONS6: &str = "more_connections6";
 const DIRECTED_ERRORS4: &str = "directed_errors4";
@@ -37,11 +39,11 @@ pub(super) const TCP: Value = Value::Named(6, "tcp");
 pub(super) const UDP: Value = Value::Named(17, "udp");
 /// Source and destination port.
 const PORTS: RawField = RawField { base: Base::Transport, offset: 0, len: 4 };
-/// The client's address and the shared one. Bytes that begin and end with one field would be listed by its name, and
-/// not load again.
+/// The client's address and the VIP. A range that covers exactly one field would be listed under that field's name, and
+/// the listing could not be loaded again.
 const ENDS4: RawField = RawField { base: Base::Network, offset: 12, len: 8 };
-/// The last three quarters of the client's address: nft 1.0.6 has no room for more beside the data of a map. Two networks
-/// that differ in the first quarter alone are hardly ever clients with the same rest of the address and the same port.
+/// The last 12 bytes of the client's address, because nft 1.0.6 has no room for a longer key alongside a map's data. It
+/// is very unlikely that two clients use the same port and have addresses that differ only in the first four bytes.
 const ENDS6: RawField = RawField { base: Base::Network, offset: 12, len: 12 };
 
 /// A service that is forwarded to real servers.
@@ -49,30 +51,30 @@ const ENDS6: RawField = RawField { base: Base::Network, offset: 12, len: 12 };
 pub struct Forward {
     /// The name of one of [`Wanted::services`](super::Wanted::services).
     pub service: String,
-    /// Method of forwarding.
+    /// Forwarding method.
     pub method: Forwarding,
-    /// Properties of a client that decide about its server.
+    /// Which properties of a client determine its server.
     pub by: Affinity,
-    /// All servers that have clients or get new ones.
+    /// All servers that have existing clients or receive new ones.
     pub servers: Vec<RealServer>,
-    /// For each slot the server of new IPv4 clients, by its place in `servers`. Empty: they get no answer.
+    /// For each slot, the index in `servers` of the server for new IPv4 clients. If this is empty, they get no reply.
     pub slots4: Vec<u16>,
-    /// The same for IPv6 clients.
+    /// Like `slots4`, for IPv6 clients.
     pub slots6: Vec<u16>,
     /// Whether clients stay with their servers when the slots change.
     pub persistence: Option<Persistence>,
 }
 
-/// Method by which packets get to a real server.
+/// How packets are forwarded to a real server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forwarding {
-    /// The frame goes to its MAC address, otherwise unchanged.
+    /// The frame is sent to the server's MAC address and is otherwise unchanged.
     Direct,
-    /// The destination is translated.
+    /// The destination address is translated (DNAT).
     Nat,
-    /// The kernel's IPVS takes packets that are delivered here, and has the servers.
+    /// Packets are delivered locally to the kernel's IPVS, which holds the list of servers.
     Ipvs {
-        /// The firewall mark by which IPVS knows the service; `None`: by address and port.
+        /// The firewall mark that identifies the service to IPVS, or `None` if it is identified by address and port.
         mark: Option<u32>,
     },
 }
@@ -80,37 +82,38 @@ pub enum Forwarding {
 /// A real server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RealServer {
-    /// Its name in the names of chains: letters, digits, dots and underscores; unique in the service.
+    /// Name used in chain names. May contain letters, digits, dots and underscores, and must be unique within the
+    /// service.
     pub name: String,
-    /// Number by which connections remember it: below 2^31, and unique in the service.
+    /// ID that is stored with the server's connections. Must be below 2^31 and unique within the service.
     pub id: u32,
-    /// Its place.
+    /// How the server is reached.
     pub at: ServerPlace,
 }
 
-/// Place of a real server.
+/// Location of a real server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerPlace {
     /// On this host.
     Here,
-    /// On this host, at another port than the client's. With [`Forwarding::Nat`].
+    /// On this host, but on a different port than the client connected to. Used with [`Forwarding::Nat`].
     HereAt(u16),
-    /// Behind that MAC address, on the service device's segment. With [`Forwarding::Direct`].
+    /// At this MAC address on the service network. Used with [`Forwarding::Direct`].
     Mac(MacAddr),
-    /// Another host of the cluster, behind that MAC address. With [`Forwarding::Direct`].
+    /// Another host of the cluster, at this MAC address. Used with [`Forwarding::Direct`].
     Director(MacAddr),
-    /// Behind that MAC address until it fell silent: it loses its connections, whose clients get a reset when they go on.
-    /// With [`Forwarding::Direct`].
+    /// The server was at this MAC address but has stopped responding. Its connections are lost, and their clients get a
+    /// reset when they next send. Used with [`Forwarding::Direct`].
     Gone(MacAddr),
-    /// Unusable real server or director: its MAC address is unknown, or its connections are over.
+    /// An unusable real server or director. Either its MAC address is unknown or its connections have ended.
     Unknown,
-    /// At that address. With [`Forwarding::Nat`].
+    /// At this IP address. Used with [`Forwarding::Nat`].
     Address {
-        /// The address.
+        /// Address of the server.
         address: IpAddr,
-        /// Its port, if that is not the client's.
+        /// Port of the server, if it differs from the port that the client connected to.
         port: Option<u16>,
-        /// Whether it sees this host's address instead of the client's.
+        /// Whether the server sees this host's address instead of the client's.
         masquerade: bool,
     },
 }
@@ -118,23 +121,23 @@ pub enum ServerPlace {
 /// Traffic to a real server since its rules were installed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sent {
-    /// Connections that have begun, those of UDP among them with [`Forwarding::Nat`].
+    /// Number of connections opened. With [`Forwarding::Nat`] this includes UDP sessions.
     pub connections: u64,
-    /// All packets, with [`Forwarding::Direct`].
+    /// Total number of packets. Only available with [`Forwarding::Direct`].
     pub packets: Option<u64>,
-    /// The bytes in them, without the frames' headers.
+    /// Total size of those packets in bytes, excluding link-layer headers.
     pub bytes: Option<u64>,
 }
 
 impl Wanted {
-    /// Forwarding of a service, if it is forwarded.
+    /// Returns the forwarding settings of a service, or `None` if it is not forwarded.
     pub(super) fn forward_of(&self, service: &Service) -> Option<&Forward> {
         self.forwards.iter().find(|forward| forward.service == service.name)
     }
 }
 
 impl Forward {
-    /// Family of the table that counts its servers' traffic.
+    /// Returns the family of the table that counts traffic to this service's servers.
     pub(crate) fn family(&self) -> Option<Family> {
         match self.method {
             Forwarding::Direct => Some(Family::Netdev),
@@ -143,7 +146,7 @@ impl Forward {
         }
     }
 
-    /// Traffic to one of its servers, by the counters of that table.
+    /// Returns the traffic sent to one of the servers, given the counters of that table.
     pub(crate) fn sent_to(&self, server: &RealServer, counters: &Counters) -> Option<Sent> {
         match self.method {
             Forwarding::Direct => self.sent_directly(server, counters),
@@ -181,7 +184,7 @@ impl Forward {
     }
 }
 
-/// Names, fields and tests that depend on the IP version.
+/// Names, fields and matches that depend on the IP version.
 pub(super) struct Version {
     pub is_v4: bool,
     pub protocol: Value,
@@ -189,12 +192,12 @@ pub(super) struct Version {
     pub quoted: Client,
     pub quoted_port: QuotedPort,
     pub slots: &'static str,
-    /// The maps of its connections, the second for those that find no room in the first.
+    /// Names of the primary and overflow connection maps.
     pub connections: [&'static str; 2],
     pub inherited: &'static str,
-    /// Fields that tell connections apart.
+    /// Fields that identify a connection.
     pub ends: (RawField, RawField),
-    /// Test that excludes fragments without ports.
+    /// Match that excludes fragments without ports.
     pub first: Statement,
     pub errors: &'static str,
     pub vips: (Field, &'static str),
@@ -238,7 +241,7 @@ impl Version {
         Statement::Compare(Expr::Protocol, Op::Eq, self.protocol.clone())
     }
 
-    /// Test that a packet is for a shared address.
+    /// Matches packets addressed to a VIP.
     pub fn for_vip(&self) -> Statement {
         let (daddr, vips) = self.vips;
         Statement::In(Expr::Field(daddr), vips.into())
@@ -259,17 +262,17 @@ impl Plan<'_> {
         self.wanted.forwards.iter().filter(move |forward| forward.method == method)
     }
 
-    /// Statement that leads from a client by its slot to its server.
+    /// Builds the statement that hashes a client to a slot and jumps to that slot's server.
     pub(super) fn by_slot(&self, forward: &Forward, of: &Version, client: Client) -> Statement {
         let by_port = self.by_port().any(|service| service.name == forward.service);
         let client = if by_port { client.with_port(forward.by) } else { client.by_address(forward.by) };
-        // Another seed than that of the slices, or the clients of one slice would all have one server.
+        // Use a different seed than for the slices. Otherwise all clients in a slice would get the same server.
         let slot = Expr::Jhash { of: client, modulus: FORWARD_SLOTS, seed: !self.wanted.seed };
         Statement::Vmap(slot, forward.own(of.slots))
     }
 
-    /// The chain of each service that is forwarded by this method. Services that are served here lead to `here` where
-    /// the rest is forwarded.
+    /// Returns the target chain of each service that is forwarded by `method`. If the catch-all service is forwarded,
+    /// locally served services are included with the verdict `here`.
     pub(super) fn leads(&self, method: Forwarding, what: &str, here: &Verdict) -> Vec<(&Service, Verdict)> {
         let rest = self.forwards(method).any(|forward| forward.service == self.rest.name);
         let to = |service: &Service| match self.forwards(method).find(|f| f.service == service.name) {
@@ -279,7 +282,7 @@ impl Plan<'_> {
         self.by_port().filter_map(|service| Some((service, to(service)?))).collect()
     }
 
-    /// The same by protocol and port, for services that are for all shared addresses.
+    /// Like `leads`, but by protocol and port, and only for services that use all VIPs.
     pub(super) fn ports_to(
         &self,
         method: Forwarding,
@@ -297,7 +300,7 @@ impl Plan<'_> {
         ports
     }
 
-    /// The ports of services that are for some of the shared addresses.
+    /// Builds the port sets of services that use only some of the VIPs.
     pub(super) fn ports_sets(&self, method: Forwarding) -> Vec<Set> {
         let chosen = self.leads(method, "", &Verdict::Accept).into_iter().filter(|(s, _)| !s.vips.is_empty());
         let set = |(service, _): (&Service, Verdict)| {
@@ -308,7 +311,7 @@ impl Plan<'_> {
         chosen.map(set).collect()
     }
 
-    /// Rules that send a packet to the chain of its service, if that is for some of the shared addresses.
+    /// Returns the rules that dispatch packets to the chains of services that use only some of the VIPs.
     pub(super) fn by_address(
         &self,
         (method, what, here): (Forwarding, &str, &Verdict),
@@ -336,7 +339,7 @@ impl Plan<'_> {
         verdicts(name, KeyType::ProtocolPort, ("services with real servers", why), elements.collect())
     }
 
-    /// Rules that send a packet to the chain of its service.
+    /// Returns the rules that dispatch a packet to the chain of its service.
     pub(super) fn dispatch(
         &self,
         method: Forwarding,
@@ -362,17 +365,17 @@ impl Plan<'_> {
     }
 }
 
-/// Name of the set of the ports of a service that is for some of the shared addresses.
+/// Returns the name of the port set of a service that uses only some of the VIPs.
 pub(super) fn ports_set(service: &Service) -> String {
     format!("ports_{}", service.name)
 }
 
-/// Maximum number of other hosts' connections that are remembered for each IP version, and the time from their last
-/// report for which they are.
+/// Maximum number of other hosts' connections stored per IP version, and how long each is kept after it was last
+/// reported.
 const INHERITED: u32 = 65_536;
 const INHERITED_FOR: Duration = Duration::from_secs(15 * 60);
 
-/// Map of connections that another host has, and that this one takes over with their slices.
+/// Builds the map of other hosts' connections, which this host takes over together with their slices.
 pub(super) fn inherited_map(of: Version) -> Set {
     Set {
         name: of.inherited.into(),

@@ -1,8 +1,10 @@
-//! The address by which real servers send their answers back: shared by all hosts, on the servers' side.
+//! The shared gateway: an address that all hosts hold on the real servers' network, through which the servers send
+//! their replies.
 //!
-//! Its frames reach every host. An answer is for the host that has translated the connection: the client's slice tells
-//! which host that may be, and conntrack knows it. Connections that servers open themselves leave by the host that has
-//! the destination's slice, with that host's address. docs/reference/director.md explains the use.
+//! Frames for the gateway reach every host. A reply must be handled by the host that NATed the connection. The client's
+//! slice narrows down which host that can be, and conntrack confirms it. Connections that the servers open themselves
+//! leave through the host that owns the destination's slice, using that host's address. See docs/reference/director.md
+//! for usage.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -30,45 +32,46 @@ const GATEWAYS6: &str = "gateways6";
 /// Map from the port of a real server to the chain of its service.
 const ANSWERING: &str = "answering";
 
-/// Chain for packets whose connection conntrack must know.
+/// Chain for packets that must belong to a connection known to conntrack.
 pub(super) const ANSWER: &str = "answer";
-/// Map from slices of destinations to chains, for packets that servers send on their own account.
+/// Map from destination slices to chains, for traffic that real servers originate.
 const OUTGOING: &str = "outgoing";
-/// Set in the inet table: services that real servers may use themselves.
+/// Set in the inet table of the services that real servers may use as clients.
 const ASKED_BY_SERVERS: &str = "asked_by_servers";
 const OPENING: &str = "opening";
 const OPENED: &str = "opened";
-/// Chain for answers to the clients of a dead host.
+/// Chain for replies to the clients of a failed host.
 const INHERITED: &str = "inherited";
 pub(super) const FROM_SERVER: &str = "from_server";
 
-/// Mark, between the device and conntrack, of packets that must belong to a connection here. The letters "answ".
+/// Mark that a packet carries from ingress to conntrack if it must belong to a connection on this host. The value is
+/// ASCII "answ".
 const MARK: u32 = u32::from_be_bytes(*b"answ");
 
-/// The gateway of real servers that see the client's address.
+/// The gateway for real servers that see the client's address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gateway {
-    /// The device on which the servers are. Not the service device.
+    /// The interface facing the real servers. Must not be the service interface.
     pub device: String,
-    /// That device's own address.
+    /// That interface's own MAC address.
     pub device_mac: MacAddr,
-    /// The device that holds the gateway's addresses. It must be there.
+    /// The interface that holds the gateway's addresses. It must exist.
     pub shared: String,
-    /// The address that the servers send to.
+    /// The MAC address that the servers send to.
     pub mac: MacAddr,
     /// The gateway's IP addresses.
     pub addresses: Vec<IpAddr>,
 }
 
-/// The MAC address of the gateway in a cluster with this one: another, should both be on one wire.
+/// Derives the gateway's MAC address from the cluster MAC. The two differ in case they are on the same segment.
 pub fn gateway_mac(cluster_mac: MacAddr) -> MacAddr {
     let MacAddr([first, rest @ ..]) = cluster_mac;
     let [a, b, c, d, e] = rest;
-    // Locally administered, and for one machine.
+    // A locally administered unicast address.
     MacAddr([(first & 0xf8) | if first & 4 == 0 { 6 } else { 2 }, a, b, c, d, e])
 }
 
-/// Changes of the gateway's map of a service when its slices change.
+/// Returns the edit to a service's gateway map when its slices change.
 pub(super) fn edit(wanted: &Wanted, old: &Service, new: &Service) -> Option<Edit> {
     wanted.gateway.as_ref()?;
     let (set, to_where): (String, Leads) = match new.ports {
@@ -81,14 +84,15 @@ pub(super) fn edit(wanted: &Wanted, old: &Service, new: &Service) -> Option<Edit
     Some(Edit { set, key: KeyType::Slice { of: 0 }, flush: false, out, into })
 }
 
-/// Function from the state of a slice to the verdict on a frame for the gateway.
+/// Maps a slice state to the verdict for a frame sent to the gateway.
 type Leads = fn(SliceState) -> Verdict;
 
 fn element(leads: Leads, service: &Service, slice: u32) -> Element {
     Element { key: Key::Slice(slice), timeout: None, data: Some(Data::Verdict(leads(service.state(slice)))) }
 }
 
-/// Verdicts on the answers of a service. Where the clients' address and port are certain, connections of a dead host go on.
+/// Selects the verdicts for a service's replies. If the client's address and port are known for certain, connections of
+/// a failed host are resumed.
 fn leads(wanted: &Wanted, service: &Service) -> Leads {
     match method(wanted, service) {
         Some(Forwarding::Ipvs { .. }) => answers_by_ipvs,
@@ -97,7 +101,7 @@ fn leads(wanted: &Wanted, service: &Service) -> Leads {
     }
 }
 
-/// Like [`answers`], but also for answers that conntrack does not know, if no other host has the connection.
+/// Like [`answers`], but also accepts replies that conntrack does not know, unless another host has the connection.
 fn answers_taken_up(state: SliceState) -> Verdict {
     match state {
         SliceState::Own => Verdict::Goto(FROM_SERVER.into()),
@@ -106,7 +110,7 @@ fn answers_taken_up(state: SliceState) -> Verdict {
     }
 }
 
-/// Answers must belong to a connection here, in any state; a foreign slice has none.
+/// In every slice state, replies must belong to a connection on this host. A foreign slice has no such connections.
 fn answers(state: SliceState) -> Verdict {
     match state {
         SliceState::Foreign => Verdict::Drop,
@@ -114,7 +118,7 @@ fn answers(state: SliceState) -> Verdict {
     }
 }
 
-/// IPVS knows which connections are here, and decides in all states but foreign and moving.
+/// Leaves the decision to IPVS, which knows the connections on this host, in all states except foreign and moving.
 fn answers_by_ipvs(state: SliceState) -> Verdict {
     match state {
         SliceState::Foreign | SliceState::Moving => Verdict::Drop,
@@ -122,7 +126,7 @@ fn answers_by_ipvs(state: SliceState) -> Verdict {
     }
 }
 
-/// Exactly one host takes new connections. A TCP connection stays with the host that has it, however slices move.
+/// Exactly one host accepts new connections. An existing TCP connection stays on its host even if slices move.
 fn outgoing(state: SliceState) -> Verdict {
     match state {
         SliceState::Own | SliceState::Shared | SliceState::Heir | SliceState::Taking => {
@@ -134,13 +138,13 @@ fn outgoing(state: SliceState) -> Verdict {
     }
 }
 
-/// Destination of a packet, hashed to a slice like a client.
+/// Returns the fields of a packet's destination, which is hashed to a slice like a client.
 fn destination(of: &Version) -> Client {
     if of.is_v4 { DESTINATION4 } else { DESTINATION6 }
 }
 
 impl Plan<'_> {
-    /// Sets of the gateway in the netdev table.
+    /// Builds the gateway's sets in the netdev table.
     pub(super) fn gateway_sets(&self) -> Vec<Set> {
         let Some(gateway) = &self.wanted.gateway else { return Vec::new() };
         let mut sets = Vec::new();
@@ -181,7 +185,7 @@ impl Plan<'_> {
         sets
     }
 
-    /// Chains of the gateway in the netdev table.
+    /// Builds the gateway's chains in the netdev table.
     pub(super) fn gateway_chains(&self) -> Vec<Chain> {
         let Some(gateway) = &self.wanted.gateway else { return Vec::new() };
         let mut chains = vec![hooked(
@@ -362,7 +366,7 @@ impl Plan<'_> {
         rules
     }
 
-    /// Chain in the inet table that drops answers whose connection conntrack does not know.
+    /// Builds the inet chain that drops replies whose connection is unknown to conntrack.
     pub(super) fn answers_known(&self) -> Option<Chain> {
         self.wanted.gateway.as_ref()?;
         let marked = || Statement::Compare(Expr::Mark, Op::Eq, Value::Number(MARK));
@@ -386,8 +390,8 @@ impl Plan<'_> {
         ))
     }
 
-    /// Services that real servers may use by the gateway, except those for some of the shared addresses. A server
-    /// answers, by way of the one host that has the slice of the shared address.
+    /// Builds the set of services that real servers may use as clients through the gateway, excluding services that use
+    /// only some of the VIPs. The replying server's packets pass through the host that owns the VIP's slice.
     pub(super) fn asked_by_servers_set(&self) -> Option<Set> {
         self.wanted.gateway.as_ref()?;
         let services = self.answering().filter(|service| service.vips.is_empty());
@@ -403,7 +407,8 @@ impl Plan<'_> {
         ))
     }
 
-    /// The same as rules, for packets that come by another device than clients' do.
+    /// Returns the rules that let real servers use those services, although their packets do not arrive on the service
+    /// interface.
     pub(super) fn asked_by_servers(&self) -> Vec<Rule> {
         let Some(gateway) = &self.wanted.gateway else { return Vec::new() };
         let by_device = || Statement::Compare(Expr::InputName, Op::Eq, Value::Name(gateway.device.clone()));
@@ -415,7 +420,7 @@ impl Plan<'_> {
                 [by_device()].into_iter().chain(is_for).chain([asked, accept()]).collect(),
             )
         };
-        // IPVS would leave the server's address as it is, and the answer would not come back here.
+        // IPVS would not rewrite the server's address, so the reply would not come back through this host.
         let by_nft = |service: &&Service| method(self.wanted, service) == Some(Forwarding::Nat);
         let mut rules = Vec::new();
         if self.answering().any(|service| by_nft(&service)) {
@@ -435,7 +440,7 @@ impl Plan<'_> {
         rules
     }
 
-    /// Rules on the way out, for connections that begin with a packet of a real server.
+    /// Returns the outbound rules for connections whose first packet comes from a real server.
     pub(super) fn begun_by_servers(&self) -> Vec<Rule> {
         let Some(gateway) = &self.wanted.gateway else { return Vec::new() };
         let by_device = || Statement::Compare(Expr::InputName, Op::Eq, Value::Name(gateway.device.clone()));
@@ -454,7 +459,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_gateway_has_a_mac_address_of_its_own_for_one_machine() {
+    fn gateway_mac_is_a_distinct_unicast_address() {
         for first in [0x02, 0x03, 0x01, 0x06, 0x0a] {
             let cluster = MacAddr([first, 0xbf, 192, 0, 2, 53]);
             let gateway = gateway_mac(cluster);

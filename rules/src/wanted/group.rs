@@ -1,8 +1,9 @@
-//! Rules for a cluster MAC that is a group address (link modes `multicast` and `igmp`).
+//! Rules for a multicast cluster MAC (link modes `multicast` and `igmp`).
 //!
-//! No device can have such an address, and no frame may come from one. So the shared device has another, which never
-//! leaves the host: as a source it is masked like every shared address, and where ARP or neighbour discovery announce
-//! it, the cluster MAC takes its place. Any other cluster MAC needs none of these rules.
+//! A multicast address cannot be assigned to an interface or used as the source of a frame. The macvlan interface
+//! therefore has a different address, which never leaves the host. As a source address it is masked like any shared MAC
+//! address, and in ARP and neighbour discovery messages it is replaced with the cluster MAC. A unicast cluster MAC
+//! needs none of these rules.
 
 use std::net::Ipv4Addr;
 
@@ -14,45 +15,50 @@ use super::{
 };
 use crate::model::*;
 
-/// First two bytes of the address of all shared devices: locally administered, no group.
+/// First two bytes of the macvlan interface's MAC address, which make it a locally administered unicast address.
 const FIRST: u16 = 0x02bf;
-/// The first half of an IPv4 multicast address's MAC address; the other comes from the address (RFC 1112, 6.4).
+/// First half of the MAC address of an IPv4 multicast group. The second half is derived from the group address (RFC
+/// 1112, 6.4).
 const OF_IPV4_GROUPS: [u8; 3] = [0x01, 0x00, 0x5e];
 
 /// The first four bits of an IPv4 multicast address.
 const MULTICAST: Expr = Expr::Bits(RawField { base: Base::Network, offset: 16, len: 2 }, 0xf000);
-/// [`ND_LINK_ADDRESS`] as it is written: Linux 7.3 skips writes that count from the network header and end behind it.
+/// [`ND_LINK_ADDRESS`] relative to the transport header, for writing. Linux 7.3 skips writes that are relative to the
+/// network header and extend past its end.
 const ND_LINK_ADDRESS_IN_MESSAGE: RawField = RawField { base: Base::Transport, offset: 26, len: 6 };
 const IGMP: Value = Value::Named(2, "igmp");
 const IGMP_TYPE: RawField = RawField { base: Base::Transport, offset: 0, len: 1 };
-/// RFC 3376, 4: of general queries and of those about one group.
+/// IGMP type of both general and group-specific queries (RFC 3376, 4).
 const IGMP_QUERY: u8 = 0x11;
 
-/// The address of the device that holds the shared IP addresses: the cluster MAC, unless that is a group's.
+/// Returns the MAC address of the interface that holds the VIPs. This is the cluster MAC unless that is a multicast
+/// address.
 ///
-/// Then it is one with the same sum of its 16-bit words, so that a neighbour advertisement has the same checksum with
-/// either: the kernel's rules write bytes, but no checksum of ICMPv6.
+/// For a multicast address, it is a unicast address whose 16-bit words have the same sum, so that a neighbour
+/// advertisement has the same checksum with either. This is needed because the rules can rewrite bytes but cannot
+/// update the ICMPv6 checksum.
 pub fn shared_device_mac(cluster: MacAddr) -> MacAddr {
     if !cluster.is_group() {
         return cluster;
     }
     let [a, b, c, d, e, f] = cluster.0;
     let word = |high, low| u32::from(u16::from_be_bytes([high, low]));
-    // The Internet checksum's sum is one modulo 0xffff.
+    // The Internet checksum is a sum modulo 0xffff.
     let last = (word(a, b) + word(e, f) + 0xffff - u32::from(FIRST)) % 0xffff;
     let [[a, b], [e, f]] = [FIRST.to_be_bytes(), (last as u16).to_be_bytes()];
     MacAddr([a, b, c, d, e, f])
 }
 
-/// The IPv4 group that hosts join so that switches send them the frames for this cluster MAC; none if it is not the
-/// address of such a group. Of the 32 groups that have it, the one in the range for private use (RFC 2365).
+/// Returns the IPv4 multicast group that hosts join so that switches send them the frames for this cluster MAC, or
+/// `None` if it is not an IPv4 multicast MAC address. Of the 32 groups that map to the address, this picks the one in
+/// the administratively scoped range (RFC 2365).
 pub fn joined_group(cluster: MacAddr) -> Option<Ipv4Addr> {
     let [a, b, c, d, e, f] = cluster.0;
     ([a, b, c] == OF_IPV4_GROUPS && d < 0x80).then(|| Ipv4Addr::new(239, d | 0x80, e, f))
 }
 
 impl Plan<'_> {
-    /// The address of the shared device.
+    /// Returns the MAC address of the macvlan interface.
     pub(super) fn shared_mac(&self) -> MacAddr {
         shared_device_mac(self.wanted.cluster_mac)
     }
@@ -61,7 +67,7 @@ impl Plan<'_> {
         self.wanted.cluster_mac.is_group()
     }
 
-    /// Rules on the way out that announce the group address, so that others send to it.
+    /// Returns the egress rules that advertise the multicast address, so that neighbours send to it.
     pub(super) fn announced_as_group(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         if !self.is_group() {
@@ -93,7 +99,8 @@ impl Plan<'_> {
         rules
     }
 
-    /// Rules on the way in for packets to an IPv4 group with the cluster MAC, and so to no shared address.
+    /// Returns the ingress rules for packets that have the cluster MAC but are addressed to an IPv4 multicast group
+    /// instead of a VIP.
     pub(super) fn about_the_group(&self) -> Vec<Rule> {
         let Some(group) = joined_group(self.wanted.cluster_mac) else { return Vec::new() };
         let is_ip = || Statement::Compare(Expr::Protocol, Op::Eq, IP);
@@ -129,14 +136,14 @@ impl Plan<'_> {
 mod tests {
     use super::*;
 
-    /// Checksum of RFC 1071.
+    /// Computes the RFC 1071 checksum.
     fn sum(mac: MacAddr) -> u32 {
         let words = mac.0.chunks(2).map(|word| u32::from(word[0]) << 8 | u32::from(word[1]));
         words.sum::<u32>() % 0xffff
     }
 
     #[test]
-    fn the_shared_device_has_an_address_with_the_checksum_of_the_groups() {
+    fn macvlan_mac_has_same_checksum_as_multicast_mac() {
         for group in [
             [0x03, 0xbf, 192, 0, 2, 53],
             [0x03, 0xbf, 255, 255, 255, 255],
@@ -154,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_address_of_an_ipv4_group_is_joined() {
+    fn joins_group_only_for_ipv4_multicast_mac() {
         let group = joined_group(MacAddr([0x01, 0, 0x5e, 0x7f, 2, 53]));
         assert_eq!(group, Some(Ipv4Addr::new(239, 255, 2, 53)));
         assert_eq!(joined_group(MacAddr([0x03, 0xbf, 192, 0, 2, 53])), None);
