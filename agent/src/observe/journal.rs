@@ -1,5 +1,6 @@
-//! The journal of systemd, by its own protocol: each line of the log is a datagram of fields, and an event has fields that
-//! `journalctl` can select by (docs/reference/events.md). Elsewhere the log is plain text.
+//! Logs to the systemd journal using its native protocol. Each log line is sent as a datagram of fields, and events
+//! have extra fields that `journalctl` can filter on (docs/reference/events.md). Without the journal, the log is plain
+//! text.
 
 use std::fmt::{Debug, Write as _};
 use std::io::{self, Write};
@@ -13,18 +14,19 @@ use tracing_subscriber::layer::{Context, Layer};
 
 use crate::observe::log::Log;
 
-/// Socket of the journal.
+/// Path of the journal's socket.
 const SOCKET: &str = "/run/systemd/journal/socket";
-/// Limit of a line's text, in bytes: that of the journal itself for lines of standard error.
+/// Maximum message length in bytes. It matches the journal's own limit for lines written to standard error.
 const TEXT: usize = 48 * 1024;
 
-/// Whether standard error goes to the journal: systemd names its socket, and a shell may have redirected the descriptor since.
+/// Returns whether standard error is connected to the journal. It is compared with the socket that systemd names in
+/// `JOURNAL_STREAM`, because a shell may have redirected the descriptor.
 pub fn has_stderr() -> bool {
     let own = fstat(io::stderr()).map(|own| format!("{}:{}", own.st_dev, own.st_ino));
     std::env::var("JOURNAL_STREAM").is_ok_and(|named| own == Ok(named))
 }
 
-/// The journal as a destination of the log. Its socket may block, so only the log's own thread writes to it.
+/// A log destination that writes to the journal. The socket may block, so only the log thread writes to it.
 pub struct Journal {
     socket: UnixDatagram,
     path: PathBuf,
@@ -42,7 +44,7 @@ impl Journal {
 
 impl Write for Journal {
     fn write(&mut self, entry: &[u8]) -> io::Result<usize> {
-        // The path is looked up each time, so that a restarted journal gets the entry too.
+        // Send by path each time, so that logging keeps working after the journal restarts.
         self.socket.send_to(entry, &self.path)
     }
 
@@ -51,7 +53,7 @@ impl Write for Journal {
     }
 }
 
-/// Converts events of `tracing` into entries of the journal.
+/// A `tracing` layer that converts events into journal entries.
 pub struct Entries(pub Log);
 
 impl<S: Subscriber> Layer<S> for Entries {
@@ -85,7 +87,7 @@ impl Entry {
         self.fields
     }
 
-    /// Adds a field in the form that allows line breaks: name, length, value.
+    /// Adds a field in the length-prefixed format, which allows newlines in the value.
     fn add(&mut self, name: &str, value: &str) {
         self.fields.extend(name.bytes().chain([b'\n']));
         self.fields.extend((value.len() as u64).to_le_bytes());
@@ -95,7 +97,8 @@ impl Entry {
     fn record(&mut self, field: &Field, value: &str) {
         match field.name() {
             "message" => {
-                // Text from outside may contain control characters, for which `journalctl` would hide the whole text.
+                // Escape control characters, which untrusted text may contain. Otherwise `journalctl` would hide the
+                // whole message.
                 let shown = |letter: char| letter == '\n' || letter == '\t' || !letter.is_control();
                 for letter in value.chars() {
                     match shown(letter) {
@@ -149,13 +152,13 @@ mod tests {
     }
 
     #[test]
-    fn a_journal_that_reads_nothing_keeps_nobody_waiting() {
+    fn stalled_journal_does_not_block_logging() {
         let path = tempfile::tempdir().unwrap();
         let path = path.path().join("file");
         let journal = UnixDatagram::bind(&path).unwrap();
         let log = Log::to(Journal::at(&path).unwrap()).unwrap();
         let subscriber = tracing_subscriber::registry().with(Entries(log.clone()));
-        // More lines than the socket and the queue hold.
+        // Write more lines than the socket and the queue can hold.
         tracing::subscriber::with_default(subscriber, || (0..20_000).for_each(|n| tracing::info!("{n}")));
         assert!(log.losses().lines > 0 && log.losses().goes_on);
         assert!(!log.finish(Duration::from_millis(50)));
@@ -163,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn the_journal_gets_each_event_once_with_its_fields() {
+    fn journal_receives_each_event_once_with_fields() {
         let path = tempfile::tempdir().unwrap();
         let path = path.path().join("file");
         let journal = UnixDatagram::bind(&path).unwrap();
@@ -185,7 +188,7 @@ mod tests {
         assert_eq!((field("PRIORITY"), field("SYSLOG_IDENTIFIER")), (Some("4"), Some("onemac")));
         assert_eq!((field("ONEMAC_EVENT"), field("ONEMAC_CLUSTER")), (Some("service_ill"), Some("c")));
         assert_eq!((field("ONEMAC_HOST"), field("ONEMAC_SERVICE")), (Some("b"), Some("dns")));
-        // A repeated line stands in the log, but not among the events.
+        // A duplicate is still logged, but is not recorded as an event.
         let again = entry(&journal);
         assert!(again["MESSAGE"].starts_with("it says") && !again.contains_key("ONEMAC_EVENT"), "{again:?}");
         let kept = entry(&journal);

@@ -1,7 +1,8 @@
-//! The log: lines to standard error or the journal, for which the loop never waits.
+//! Non-blocking logging to standard error or the journal.
 //!
-//! Their destination (a pipe, the journal, a file on a full disk) may stall, and the loop must not stall with it. So a bounded
-//! queue passes lines to a thread of its own. A line that finds no room is dropped and counted; the loop warns of it.
+//! The destination (a pipe, the journal, or a file on a full disk) may stall, and the event loop must not stall with
+//! it. Lines are therefore passed to a dedicated thread through a bounded queue. If the queue is full, lines are
+//! dropped and counted, and the event loop raises a warning.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -16,13 +17,13 @@ use parking_lot::{Condvar, Mutex};
 use crate::observe::conditions::LocalFault;
 use crate::observe::warnings::Warnings;
 
-/// Limit of waiting lines: minutes of a busy agent, and some hundred KiB.
+/// Maximum number of queued lines. This is several minutes of output from a busy agent, or a few hundred KiB.
 const QUEUE: usize = 2048;
 
 /// How long the warning about dropped lines lasts after the last loss.
 const WARNING_STANDS: Duration = Duration::from_secs(600);
 
-/// The queue of lines. Clones share it.
+/// A handle to the log queue. Clones share the same queue.
 #[derive(Clone)]
 pub struct Log(Arc<Shared>);
 
@@ -34,34 +35,34 @@ struct Shared {
 #[derive(Default)]
 struct Queue {
     lines: VecDeque<Vec<u8>>,
-    /// Whether a line has left the queue and is not written yet.
+    /// Whether a line has been dequeued but not yet written.
     writing: bool,
-    /// Whether the queue was full and has not been half empty since.
+    /// Whether the queue filled up and has not yet drained to half its capacity.
     full: bool,
     /// Whether the last write failed.
     failed: bool,
-    /// Number of lines that found no room or could not be written.
+    /// Number of lines that were dropped or could not be written.
     lost: u64,
 }
 
-/// Losses of the log.
+/// Statistics about dropped log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Losses {
     /// Number of lines lost so far.
     pub lines: u64,
-    /// Whether another line would be lost now.
+    /// Whether lines are currently being dropped.
     pub goes_on: bool,
 }
 
 impl Log {
-    /// Writes to standard error, from a thread of its own.
+    /// Creates a log that writes to standard error from a dedicated thread.
     ///
-    /// Not by [`io::stderr`], whose lock would be held for as long as a write stalls.
+    /// It does not write through [`io::stderr`], whose lock would be held for as long as a write is blocked.
     pub fn to_stderr() -> io::Result<Self> {
         Self::to(File::from(io::stderr().as_fd().try_clone_to_owned()?))
     }
 
-    /// Writes each line at once to `reader`, from a thread of its own.
+    /// Creates a log that writes each line to `reader` immediately, from a dedicated thread.
     pub fn to(mut reader: impl Write + Send + 'static) -> io::Result<Self> {
         let log = Log(Arc::new(Shared { queue: Mutex::default(), changed: Condvar::new() }));
         let shared = log.clone();
@@ -69,7 +70,7 @@ impl Log {
         Ok(log)
     }
 
-    /// Queues a line, or counts it as lost. Never waits for the reader.
+    /// Queues a line, or counts it as dropped if the queue is full. Never blocks on the destination.
     pub fn line(&self, line: &[u8]) {
         let mut queue = self.0.queue.lock();
         if queue.full {
@@ -86,7 +87,8 @@ impl Log {
         Losses { lines: queue.lost, goes_on: queue.full || queue.failed }
     }
 
-    /// Warns while lines are lost, and for some time after. Returns the losses for the next call.
+    /// Raises a warning while lines are being dropped and for some time afterwards. Returns the value to pass as
+    /// `before` in the next call.
     pub fn warn_of_losses(&self, before: Losses, warnings: &Warnings) -> Losses {
         let losses = self.losses();
         if losses.goes_on {
@@ -97,7 +99,7 @@ impl Log {
         losses
     }
 
-    /// Waits until all lines are written, at most this long; returns whether they are.
+    /// Waits up to `limit` for the queue to drain. Returns whether it did.
     pub fn finish(&self, limit: Duration) -> bool {
         let busy = |queue: &mut Queue| queue.writing || !queue.lines.is_empty();
         !self.0.changed.wait_while_for(&mut self.0.queue.lock(), busy, limit).timed_out()
@@ -108,7 +110,7 @@ impl Log {
             let mut queue = self.0.queue.lock();
             self.0.changed.wait_while(&mut queue, |queue| queue.lines.is_empty());
             let Some(line) = queue.lines.pop_front() else { continue };
-            // Not at the first free place: that would cause many small gaps.
+            // Resume only once the queue is half empty. Resuming at the first free slot would cause many small gaps.
             queue.full &= queue.lines.len() > QUEUE / 2;
             queue.writing = true;
             drop(queue);
@@ -124,7 +126,7 @@ impl Log {
     }
 }
 
-/// Destination for `tracing`, which writes a line at a time.
+/// Lets `tracing` use the log as a writer. Each write is one line.
 impl Write for Log {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.line(line);
@@ -142,11 +144,11 @@ mod tests {
     use std::io::{BufRead, BufReader};
 
     #[test]
-    fn a_reader_that_stalls_loses_lines_and_they_are_counted() {
+    fn counts_lines_dropped_while_reader_is_stalled() {
         let (reader, writer) = io::pipe().unwrap();
         let log = Log::to(writer).unwrap();
         let line = [b"x".repeat(99), b"\n".to_vec()].concat();
-        // More lines than a pipe (64 KiB) and the queue hold.
+        // Write more lines than a pipe (64 KiB) and the queue can hold.
         let sent = 4 * QUEUE as u64;
         (0..sent).for_each(|_| log.line(&line));
         let lost = log.losses().lines;
@@ -167,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_has_gone_costs_lines_only() {
+    fn closed_pipe_only_drops_lines() {
         let (reader, writer) = io::pipe().unwrap();
         drop(reader);
         let log = Log::to(writer).unwrap();

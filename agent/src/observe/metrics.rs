@@ -1,6 +1,6 @@
-//! Metrics in the text format of Prometheus, made from a status.
+//! Renders a status as metrics in the Prometheus text format.
 //!
-//! To add one, add a row to [`METRICS`] and one to docs/reference/metrics.md; a test compares the two.
+//! To add a metric, add a row to both [`METRICS`] and docs/reference/metrics.md. A test checks that they match.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,10 +18,10 @@ use crate::control::messages::{Backend, Status, Traffic, VERSION};
 /// Media type of [`text()`].
 pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Values of one metric, each with its labels.
+/// The samples of one metric, each with its labels.
 type Samples = Vec<(Vec<(&'static str, String)>, f64)>;
 
-/// Row of the table: a counter if the name ends in `_total`, else a gauge.
+/// A metric definition. It is a counter if the name ends in `_total`, and a gauge otherwise.
 struct Metric {
     name: &'static str,
     help: &'static str,
@@ -135,7 +135,7 @@ const METRICS: &[Metric] = &[
     metric("onemac_log_lines_lost_total", "Number of log lines dropped because the log destination was blocked or closed", |s| plain(s.counters.log_lines_lost)),
 ];
 
-/// Returns a value without labels.
+/// Returns a single sample without labels.
 fn plain(value: impl Into<Number>) -> Samples {
     plain_f(value.into().0)
 }
@@ -148,7 +148,7 @@ fn one<const N: usize>(labels: [(&'static str, String); N], value: f64) -> Sampl
     vec![(labels.into(), value)]
 }
 
-/// Returns one value for each item.
+/// Returns one sample per item.
 fn each<T, const N: usize>(
     items: impl IntoIterator<Item = T>,
     sample: impl Fn(T) -> ([(&'static str, String); N], f64),
@@ -156,7 +156,7 @@ fn each<T, const N: usize>(
     some(items, |item| Some(sample(item)))
 }
 
-/// Returns one value for each item that has one.
+/// Returns one sample per item, skipping items that have no value.
 fn some<T, const N: usize>(
     items: impl IntoIterator<Item = T>,
     sample: impl Fn(T) -> Option<([(&'static str, String); N], f64)>,
@@ -165,12 +165,12 @@ fn some<T, const N: usize>(
     samples.map(|(labels, value)| (labels.into(), value)).collect()
 }
 
-/// Returns several values for each item.
+/// Returns any number of samples per item.
 fn all<T>(items: impl IntoIterator<Item = T>, samples: impl Fn(T) -> Samples) -> Samples {
     items.into_iter().flat_map(samples).collect()
 }
 
-/// Returns one value for each real server that has one.
+/// Returns one sample per real server, skipping servers that have no value.
 fn backends(status: &Status, value: fn(&Backend) -> Option<f64>) -> Samples {
     all(&status.services, |service| {
         some(&service.backends, |it| {
@@ -183,7 +183,7 @@ fn server(backend: &Backend) -> String {
     backend.port.map_or(backend.address.clone(), |port| format!("{} port {port}", backend.address))
 }
 
-/// Returns the values of each real server for both directions: to it, and back.
+/// Returns an inbound and an outbound sample for each real server.
 fn of_backends(status: &Status, values: fn(&Traffic) -> [Option<u64>; 2]) -> Samples {
     all(&status.services, |service| {
         all(&service.backends, |it| {
@@ -207,7 +207,7 @@ fn of_services(status: &Status, values: fn(&Traffic) -> [Option<u64>; 2]) -> Sam
     })
 }
 
-/// Value of a metric, from a whole number or a truth value.
+/// A metric value converted from an integer or a boolean.
 struct Number(f64);
 
 impl From<u64> for Number {
@@ -222,10 +222,10 @@ impl From<bool> for Number {
     }
 }
 
-/// Returns the text of `onemac metrics`, which the listener serves too.
+/// Renders the metrics for `onemac metrics` and the HTTP endpoint.
 ///
 /// # Errors
-/// Never, but the library's interface has one.
+/// Never fails in practice. The error type comes from the metrics library's API.
 pub fn text(status: Arc<Status>) -> Result<String, fmt::Error> {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Snapshot(status)));
@@ -234,8 +234,9 @@ pub fn text(status: Arc<Status>) -> Result<String, fmt::Error> {
     Ok(text.lines().map(|line| by_samples(line) + "\n").collect())
 }
 
-/// The library writes OpenMetrics, where a counter's description lacks the `_total` of its samples. The older format, which
-/// every program reads, has the same name everywhere.
+/// Converts a line from OpenMetrics, which the library writes, to the older and more widely supported text format.
+/// OpenMetrics omits the `_total` suffix from a counter's metadata, whereas the older format uses the same name
+/// everywhere.
 fn by_samples(line: &str) -> String {
     let mut words = line.splitn(4, ' ');
     if let (Some("#"), Some(what), Some(name), Some(rest)) =
@@ -282,7 +283,7 @@ mod tests {
     use crate::control::messages::example;
 
     #[test]
-    fn the_documentation_lists_every_metric() {
+    fn documentation_lists_every_metric() {
         let page = include_str!("../../../docs/reference/metrics.md");
         for Metric { name, help, .. } in METRICS {
             let row = |line: &&str| {
@@ -294,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_family_has_one_name_and_names_of_others_are_escaped() {
+    fn counter_names_are_consistent_and_labels_are_escaped() {
         let mut status = example();
         status.counters.leases_lapsed = 3;
         let packets = crate::control::messages::Packets { accepted: 5, rejected: 15, relayed: 0 };

@@ -1,4 +1,4 @@
-//! What operators see: conditions and their wording, events, logs, metrics and the web page.
+//! Observability for operators: conditions and their messages, events, logs, metrics and the status page.
 
 pub mod conditions;
 pub mod events;

@@ -1,5 +1,5 @@
-//! Summarises the status's warnings for people: urgent ones come first, those with the same advice are listed together, and those
-//! with the same cause are merged into one sentence. The JSON status lists each warning separately.
+//! Summarises the status warnings for display. Urgent warnings come first, those with the same advice are listed
+//! together, and those with the same cause are merged into one sentence. The JSON status lists each warning separately.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,13 +11,13 @@ use crate::util::names::{natural, some};
 /// Maximum length of a health check's error, in characters. A check command can print anything, but an ordinary error must fit,
 /// because it often ends with the fix.
 const ERROR_CHARS: usize = 300;
-/// Maximum number of sentences above one remedy.
+/// Maximum number of sentences shown for one piece of advice.
 const SENTENCES: usize = 3;
 
-/// Warnings with the same code and advice.
+/// A group of warnings with the same code and advice.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Trouble {
-    /// Empty if the agent is of a release without codes.
+    /// The condition code, or empty if the agent's release predates codes.
     pub code: String,
     /// One sentence for each cause.
     pub what: Vec<String>,
@@ -35,7 +35,7 @@ pub fn with_code(what: &str, code: &str) -> String {
     if code.is_empty() { what.into() } else { format!("{what} [{code}]") }
 }
 
-/// State of services or hosts, with the part of the reason that they have in common.
+/// The state of some services or hosts, and the part of the reason that they have in common.
 type Cause = (String, Option<String>);
 
 /// Groups the warnings of a status.
@@ -70,17 +70,17 @@ fn is_caused_by_firewall(warning: &Warning, status: &Status) -> bool {
     *host == status.host && status.warnings.iter().any(|other| other.blocked_services.contains(service))
 }
 
-/// Faults with one cause.
+/// A group of faults that share a cause.
 #[derive(Default)]
 struct Group<'a> {
-    /// Places of each service; the name is empty for whole hosts.
+    /// Where each service is affected, keyed by service name. The empty name is used for faults of a whole host.
     services: BTreeMap<&'a str, BTreeSet<&'a str>>,
-    /// Errors as they were given.
+    /// The original error messages.
     errors: BTreeSet<&'a str>,
     warnings: Vec<&'a str>,
 }
 
-/// Sentence about one fault that some services or hosts share.
+/// A sentence describing one fault that several services or hosts share.
 struct Sentence<'a> {
     services: Vec<&'a str>,
     places: BTreeSet<&'a str>,
@@ -161,7 +161,8 @@ impl Sentence<'_> {
     }
 }
 
-/// The cause without what differs from service to service: the address that was asked, and the number of the others.
+/// Returns the cause without the details that vary between services, namely the checked address and the number of other
+/// failures.
 fn cause(about: &About) -> Cause {
     let short = |why: &String| {
         let why = &Unhealthy::decode(why).to_string();
@@ -179,7 +180,7 @@ fn is_address(text: &str) -> bool {
     text.parse::<std::net::SocketAddr>().is_ok()
 }
 
-/// The beginning of a text, in one line and without what no terminal shows.
+/// Truncates text to one short line and removes unprintable characters.
 fn brief(text: &str) -> String {
     let is_shown = |c: &char| !c.is_control() && *c != char::REPLACEMENT_CHARACTER;
     let shown: String = text.chars().filter(is_shown).collect();
@@ -211,7 +212,7 @@ mod tests {
         .into()
     }
 
-    /// The sentences above the remedies, for services that are ill: name, place, reason.
+    /// Returns the summary sentences for unhealthy services, each given as (service, host, reason).
     fn told(ill: &[(&str, &str, &str)]) -> Vec<String> {
         let mut status = example();
         let mut third = status.hosts[0].clone();

@@ -1,4 +1,5 @@
-//! Packet rates of the service device for `onemac top` and the like, from counters that the kernel keeps in any case.
+//! Packet rates of the service interface for `onemac top` and similar views, calculated from counters that the kernel
+//! maintains anyway.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
@@ -9,25 +10,27 @@ use onemac_rules::Counted;
 
 use crate::control::messages::{Packets, Status};
 
-/// Time over which a rate is measured, at least.
+/// Minimum interval over which a rate is measured.
 const SPAN: Duration = Duration::from_secs(2);
 
-/// Packet counters from the kernel's rules. A repeated reader must keep this value.
+/// Reads the packet counters from the nftables rules. Reuse the same instance for repeated reads.
 #[derive(Default)]
 pub struct Counters {
-    /// Last result for each service: all packets, and the rejected ones.
+    /// The total and rejected packet counts last reported for each service.
     told: BTreeMap<String, (u64, u64)>,
 }
 
 impl Counters {
-    /// Reads the counters by service; none where there are no rules, or no right to read them.
+    /// Reads the counters for each service. Returns `None` if the rules are missing or the process lacks permission to
+    /// read them.
     pub fn read(&mut self) -> Option<BTreeMap<String, Packets>> {
         let counted = crate::config::instance::rules().and_then(|mut rules| rules.counted()).ok()?;
         (!counted.is_empty()).then(|| self.tell(counted))
     }
 
-    /// Computes the rejected packets as the rest of all. The counters are read one after the other while packets come, so the
-    /// rest may be a few too small; but it never decreases, which a collector would take for a restart of the counter.
+    /// Derives the number of rejected packets by subtracting the other counters from the total. The counters are not
+    /// read atomically, so the result may be slightly low. It is kept from decreasing, because a metrics collector
+    /// would treat that as a counter reset.
     fn tell(&mut self, counted: BTreeMap<String, Counted>) -> BTreeMap<String, Packets> {
         let tell = |(service, Counted { all, accepted, relayed }): (String, _)| {
             let (all_before, before) = self.told.get(&service).copied().unwrap_or_default();
@@ -44,10 +47,11 @@ impl Counters {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rates {
     pub received: f64,
-    /// Accepted packets: those of clients, and others for the shared addresses; none without the right to read the rules.
+    /// Rate of accepted packets, including non-client packets for the VIPs. `None` without permission to read the
+    /// rules.
     pub accepted: Option<f64>,
     pub sent: f64,
-    /// Packets of other hosts' slices that the XDP program has dropped; none without XDP.
+    /// Rate of packets for other hosts' slices that the XDP program dropped. `None` if XDP is not in use.
     pub dropped: Option<f64>,
 }
 
@@ -65,7 +69,7 @@ impl Display for Rates {
     }
 }
 
-/// Last reading of the counters, and the rates.
+/// The last counter reading and the rates calculated from it.
 #[derive(Default)]
 pub struct Traffic {
     last: Option<Reading>,
@@ -82,7 +86,8 @@ struct Reading {
 }
 
 impl Traffic {
-    /// Returns the rates of the agent's host, which must be this machine. None before two readings.
+    /// Returns the packet rates of the agent's host, which must be this machine. Returns `None` until there have been
+    /// two readings.
     pub fn read(&mut self, status: &Status) -> Option<Rates> {
         let device = &status.device;
         let before = self.last.as_ref().filter(|last| last.device == *device);
@@ -110,7 +115,7 @@ impl Traffic {
 impl Reading {
     fn since(&self, before: &Reading) -> Rates {
         let seconds = (self.at - before.at).as_secs_f64();
-        // The counters of a replaced device begin anew.
+        // Saturate, because the counters restart from zero if the interface is replaced.
         let rate = |now: u64, before: u64| now.saturating_sub(before) as f64 / seconds;
         Rates {
             received: rate(self.received, before.received),
@@ -126,21 +131,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rejected_packets_never_become_fewer_while_the_rules_stay() {
+    fn rejected_count_is_monotonic_until_rules_are_reinstalled() {
         let mut counters = Counters::default();
         let mut rejected = |all, accepted, relayed| {
             counters.tell([("dns".into(), Counted { all, accepted, relayed })].into())["dns"].rejected
         };
         assert_eq!(rejected(100, 30, 10), 60);
-        // Three packets came while the counters were read.
+        // Three packets arrived while the counters were being read.
         assert_eq!(rejected(200, 133, 10), 60);
         assert_eq!(rejected(300, 130, 10), 160);
-        // New rules have new counters.
+        // Reinstalling the rules resets the counters.
         assert_eq!(rejected(10, 4, 0), 6);
     }
 
     #[test]
-    fn rates_are_what_was_counted_meanwhile() {
+    fn computes_rates_from_counter_deltas() {
         let at = Instant::now();
         let reading = |seconds, received, dropped: Option<u64>| Reading {
             at: at + Duration::from_secs(seconds),
@@ -153,7 +158,7 @@ mod tests {
         let before = reading(0, 1000, Some(5));
         let rates = reading(2, 4000, Some(1005)).since(&before);
         assert_eq!(rates.to_string(), "1500 packets/s in, 1000 accepted, 0 out, 500 dropped by XDP");
-        // Another device with the same name, without a program.
+        // The interface was replaced by one with the same name and no XDP program.
         assert_eq!(reading(2, 0, None).since(&before).to_string(), "0 packets/s in, 0 out");
     }
 }

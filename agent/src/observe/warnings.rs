@@ -1,7 +1,7 @@
-//! Present faults of this machine, for the log and for `onemac status`.
+//! Tracks this machine's active warnings for the log and `onemac status`.
 //!
-//! A part of the agent that notices a fault raises a warning under a key of its own, and clears it when the fault is over. The
-//! log gets a line when a warning begins, when its text changes, and when it ends; the status lists the present ones.
+//! A subsystem that detects a fault raises a warning under its own key, and clears it when the fault is resolved. A
+//! line is logged when a warning is raised, changes its text or is cleared, and the status lists the active warnings.
 //! The key is the warning's `kind` in the status, and selects its code in [`crate::observe::conditions::codes`].
 
 use std::collections::BTreeMap;
@@ -16,10 +16,10 @@ use crate::observe::conditions::{Code, Condition, LocalFault, Text};
 use crate::observe::events::{Events, Kind, Level, News};
 use crate::util::clock;
 
-/// Key of the warning that the command of `on_event` fails.
+/// Key of the warning that the `on_event` command is failing.
 const ON_EVENT: &str = "on_event";
 
-/// Keys of warnings about faults that harm this host's clients, or soon will: the operators of all hosts see them.
+/// Keys of the warnings about faults that affect this host's clients or soon will. These are shown on every host.
 const OF_CLIENTS: [&str; 10] = [
     "IPv6",
     "conntrack",
@@ -33,27 +33,27 @@ const OF_CLIENTS: [&str; 10] = [
     "way back of IPv6",
 ];
 
-/// Present warnings. Clones share them.
+/// The set of active warnings. Clones share the same set.
 #[derive(Clone, Debug, Default)]
 pub struct Warnings {
     standing: Arc<Mutex<BTreeMap<String, Warning>>>,
-    /// Ends of the warnings about faults that were over at once.
+    /// Expiry times of the warnings about transient faults.
     ends: Arc<Mutex<BTreeMap<&'static str, Time>>>,
     events: Events,
 }
 
 impl Warnings {
-    /// Creates an empty list. Each beginning and end becomes an event.
+    /// Creates an empty set. Raising or clearing a warning emits an event.
     pub fn new(events: Events) -> Self {
         Warnings { events, ..Warnings::default() }
     }
 
-    /// Returns the events, for parts of the agent that report something already over.
+    /// Returns the event list, for subsystems that report one-off occurrences.
     pub fn events(&self) -> &Events {
         &self.events
     }
 
-    /// Raises a warning, with advice, until [`clear`](Self::clear).
+    /// Raises a warning with advice. It stays active until [`clear`](Self::clear) is called.
     pub fn raise(&self, key: &str, what: impl Into<String>, advice: impl Into<String>) {
         self.raise_warning(key, Warning::new(what, advice));
     }
@@ -64,7 +64,7 @@ impl Warnings {
         let before = self.standing.lock().insert(key.to_owned(), warning.clone());
         let line = format!("{} [{}]; {}", warning.what, warning.code, warning.advice);
         match before {
-            // The command of `on_event` would get its own failure.
+            // Only log this warning, because an event would send the `on_event` command its own failure.
             None if key == ON_EVENT => tracing::warn!("{line}"),
             None => self.events.tell(News::warning(Kind::Warning, line)),
             Some(before) if before != warning => tracing::warn!("{line}"),
@@ -77,13 +77,13 @@ impl Warnings {
         what.map_or_else(|| self.clear(key), |what| self.raise(key, what, advice));
     }
 
-    /// Raises a warning that ends by itself after this time.
+    /// Raises a warning that expires after the given duration.
     pub fn raise_for(&self, key: &'static str, lasts: Duration, what: impl Into<String>, advice: &str) {
         self.ends.lock().insert(key, clock::now() + lasts);
         self.raise(key, what, advice);
     }
 
-    /// Raises a fault with this code, or clears it if there is none.
+    /// Raises the warning for `fault`, or clears the warning with this code if it is `None`.
     pub fn set_fault(&self, code: &Code, fault: Option<LocalFault>) {
         match fault.map(|fault| Condition::Local(fault).text()) {
             Some(Text { what, advice }) => self.raise(code.kind(), what, advice),
@@ -91,14 +91,14 @@ impl Warnings {
         }
     }
 
-    /// Raises a fault that clears itself after this time.
+    /// Raises a fault warning that expires after the given duration.
     pub fn raise_fault_for(&self, lasts: Duration, fault: LocalFault) {
         let code = fault.code();
         self.ends.lock().insert(code.kind(), clock::now() + lasts);
         self.set_fault(code, Some(fault));
     }
 
-    /// Clears the warnings whose time is over.
+    /// Clears the warnings that have expired.
     pub fn expire(&self, now: Time) {
         self.ends.lock().retain(|key, end| {
             let stands = now < *end;
@@ -117,12 +117,12 @@ impl Warnings {
         }
     }
 
-    /// Returns the warning of this key, if it stands.
+    /// Returns the active warning with this key, if any.
     pub fn standing(&self, key: &str) -> Option<Warning> {
         self.standing.lock().get(key).cloned()
     }
 
-    /// Returns the present warnings, in the order of their keys.
+    /// Returns the active warnings, sorted by key.
     pub fn list(&self) -> Vec<Warning> {
         let urgent = |key: &String| OF_CLIENTS.contains(&key.as_str());
         let standing = self.standing.lock();
@@ -131,7 +131,7 @@ impl Warnings {
         standing.iter().map(of_kind).collect()
     }
 
-    /// Returns the present warnings about faults that harm this host's clients.
+    /// Returns the active warnings about faults that affect this host's clients.
     pub fn of_clients(&self) -> Vec<Warning> {
         let standing = self.standing.lock();
         OF_CLIENTS.iter().filter_map(|key| standing.get(*key).cloned()).collect()

@@ -1,4 +1,4 @@
-//! Carries a plan out, and takes it back.
+//! Applies and reverts a real server's setup plan.
 
 use std::fs::File;
 use std::net::IpAddr;
@@ -15,20 +15,20 @@ use crate::util::error::Result;
 
 const FILE: &str = "steps.json";
 
-/// Directory for the steps, apart from an agent's files in the same run directory, and from those of other network
-/// namespaces: several real servers may share one machine's file system.
+/// Returns the directory that records the applied steps. It is separate from an agent's files in the same run
+/// directory, and is specific to the network namespace because several real servers may share one file system.
 fn directory(run_dir: &Path) -> PathBuf {
     let number: String = Origin::here().namespace.chars().filter(char::is_ascii_digit).collect();
     run_dir.join("realserver").join(number)
 }
 
-/// The addresses of this machine, with their devices.
+/// Returns this machine's addresses, each with its interface name.
 pub async fn own_addresses() -> Result<Vec<(IpAddr, String)>> {
     Links::open()?.held_addresses().await
 }
 
-/// Sets this machine up by the plan; returns the changes. Steps of an earlier plan of the service that this one lacks
-/// are taken back. If the first plan of a service fails, nothing of it is left.
+/// Applies the plan to this machine and returns the changes. Steps from an earlier plan for the service that are not in
+/// this one are reverted. If the first plan for a service fails, it is rolled back completely.
 pub async fn apply(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<String>> {
     let _turn = take_turn(run_dir)?;
     let is_new = |record: Record| !record.value.contains_key(service);
@@ -64,7 +64,7 @@ async fn carry_out(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<Str
         make(&links, &mut record, service, step, &mut changed).await?;
     }
     if !plan.settings.is_empty() {
-        // The service needs its settings also where all else was there already, and no step of it is remembered.
+        // Record the service even if it needed no steps, because it still depends on its sysctls.
         record.value.entry(service.to_owned()).or_default();
         record.save()?;
     }
@@ -76,11 +76,11 @@ async fn carry_out(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<Str
     Ok(changed)
 }
 
-/// Refuses shared addresses on other devices, which would answer for them in ARP.
+/// Fails if a VIP is configured on another interface, where it would respond to ARP.
 async fn refuse_foreign(links: &Links, plan: &Plan) -> Result<()> {
     for (address, device) in links.held_addresses().await? {
         let is_wanted = |step: &&Step| matches!(step, Step::Address { address: vip, .. } if *vip == address);
-        // Another service may need the address on the other one of the two.
+        // Allow both loopback and our own interfaces, since another service may need the address on the other one.
         if device != LOOPBACK && !device.starts_with("onemac-") && plan.steps.iter().any(|s| is_wanted(&s)) {
             return Err(failed!(
                 "VIP {address} is configured on {device}, so this machine would answer ARP for it; remove it with `ip \
@@ -91,7 +91,7 @@ async fn refuse_foreign(links: &Links, plan: &Plan) -> Result<()> {
     Ok(())
 }
 
-/// Makes a step unless it is there already. Only steps that were made here are remembered as ours.
+/// Applies a step unless it is already in effect. Only steps that we applied are recorded as ours.
 async fn make(
     links: &Links,
     record: &mut Record,
@@ -111,7 +111,7 @@ async fn make(
     if there && !record.has(step) {
         return Ok(());
     }
-    // Saved before the step is made: a run that ends in between leaves nothing unrecorded.
+    // Record the step before applying it, so that an interrupted run leaves no unrecorded changes.
     let steps = record.value.entry(service.to_owned()).or_default();
     if !steps.contains(step) {
         steps.push(step.clone());
@@ -131,14 +131,14 @@ fn forget(record: &mut Record, service: &str, step: &Step) -> Result<()> {
     record.save()
 }
 
-/// Takes back the steps that `apply` made for a service, except those that another one needs; returns the changes. With
-/// the last service the former settings are restored.
+/// Reverts the steps that `apply` made for a service, except those that another service needs, and returns the changes.
+/// Removing the last service also restores the original sysctls.
 pub async fn clean(service: &str, run_dir: &Path) -> Result<Vec<String>> {
     let _turn = take_turn(run_dir)?;
     take_back(service, run_dir).await
 }
 
-/// Makes another command wait, which would else overwrite the steps that this one remembers.
+/// Acquires a lock so that concurrent commands cannot overwrite each other's recorded steps.
 fn take_turn(run_dir: &Path) -> Result<File> {
     let dir = directory(run_dir);
     make_directory(&dir)?;

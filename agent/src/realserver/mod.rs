@@ -1,8 +1,8 @@
-//! Preparation of a real server without an agent: the shared addresses on its loopback device, which ARP must not answer for, the
-//! end of a tunnel, or the route back to the translating director.
+//! Configures a real server, which runs no agent. Depending on the method, this sets up the VIPs on the loopback
+//! interface with ARP suppressed, a tunnel endpoint, or the return route to the NAT director.
 //!
-//! `plan` is a pure description, printed as commands that an operator can type; `apply` carries out the same plan over netlink
-//! and /proc, and records its changes.
+//! `plan` builds a pure description, which can be printed as commands for an operator to run. `apply` executes the same
+//! plan through netlink and /proc and records its changes.
 
 pub mod apply;
 mod plan;

@@ -1,4 +1,4 @@
-//! The command of `on_event`: it gets one event at a time, as JSON on its standard input.
+//! Runs the `on_event` command once per event, passing the event as JSON on standard input.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,26 +11,26 @@ use crate::observe::conditions::codes::host::EVENT_HOOK_FAILED;
 use crate::observe::events::Event;
 use crate::observe::warnings::Warnings;
 
-/// Time limit of a command, after which it is killed.
+/// Timeout after which the command is killed.
 const LIMIT: Duration = Duration::from_secs(10);
-/// Maximum number of events that wait for a slow command; of more, the oldest are left out. A call that comes hours
-/// late is of no use.
+/// Maximum backlog of events for a slow command. Beyond that the oldest are skipped, since a notification that arrives
+/// hours late is useless.
 const WAITING: usize = 50;
-/// Pause between two questions to an agent that does not answer.
+/// Delay before reconnecting to the agent.
 const REST: Duration = Duration::from_secs(1);
 
-/// Result for one event, or for several.
+/// The result of delivering one or more events.
 #[derive(Debug)]
 pub enum Delivery {
-    /// The command has succeeded.
+    /// The command succeeded.
     Done,
-    /// The command has failed, for this reason.
+    /// The command failed for the given reason.
     Failed(String),
-    /// Number of events left out because the command was too slow.
+    /// This many events were skipped because the command was too slow.
     LeftOut(u64),
 }
 
-/// Gives the command all events after this one, for ever.
+/// Delivers every event with an ID greater than `after` to the command. Never returns.
 pub async fn deliver(mut hook: Hook, run_dir: &Path, mut after: u64, tell: impl Fn(Delivery)) {
     loop {
         let question = format!("/events?after={after}&wait=true");
@@ -39,7 +39,7 @@ pub async fn deliver(mut hook: Hook, run_dir: &Path, mut after: u64, tell: impl 
             continue;
         };
         let Some(last) = events.last() else { continue };
-        // Those that the agent no longer had, and those that would come too late.
+        // Skip events that the agent has already discarded or that exceed the backlog limit.
         let first = events[events.len().saturating_sub(WAITING)].id;
         let left_out = first.saturating_sub(after + 1);
         if left_out > 0 {
@@ -54,12 +54,12 @@ pub async fn deliver(mut hook: Hook, run_dir: &Path, mut after: u64, tell: impl 
     }
 }
 
-/// Numbers of events that were delivered and not delivered.
+/// Counts of delivered and undelivered events.
 #[derive(Debug, Default)]
 pub struct Deliveries {
     pub delivered: u64,
     pub undelivered: u64,
-    /// Reason of the last command's failure; `None` if it succeeded.
+    /// Why the last command failed, or `None` if it succeeded.
     failure: Option<String>,
 }
 
@@ -78,13 +78,13 @@ impl Deliveries {
         }
     }
 
-    /// Warns for as long as the command fails.
+    /// Raises a warning while the command is failing, and clears it otherwise.
     pub fn tell(&self, warnings: &Warnings) {
         let fault = |error| LocalFault::EventHookFailed { error, undelivered: self.undelivered };
         warnings.set_fault(&EVENT_HOOK_FAILED, self.failure.clone().map(fault));
     }
 
-    /// There is no command any more.
+    /// Clears the failure warning after the command has been removed from the configuration.
     pub fn forget(&mut self, warnings: &Warnings) {
         if self.failure.take().is_some() {
             warnings.set_fault(&EVENT_HOOK_FAILED, None);

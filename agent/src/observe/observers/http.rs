@@ -1,7 +1,8 @@
-//! Metrics and the read-only page by HTTP.
+//! Serves the metrics and the read-only status page over HTTP.
 //!
-//! Any client of the listener can read what an operator sees, and can change nothing. A reader may be slow, hostile or
-//! hang: a connection has one request, a few seconds, and small buffers; of too many, the oldest ends.
+//! Any client can read what an operator sees, but cannot change anything. Clients may be slow, hostile or stuck, so
+//! each connection is limited to one request, a few seconds and small buffers. If there are too many connections, the
+//! oldest is closed.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -25,24 +26,24 @@ use super::page;
 use super::source::Source;
 use crate::observe::metrics;
 
-/// Time limit for one connection, from its first byte to the last. A reader who needs longer for some 100 KiB is of no use.
+/// Timeout for a whole connection. This is ample for a response of about 100 KiB.
 const LIMIT: Duration = Duration::from_secs(10);
-/// Maximum number of connections at once.
+/// Maximum number of concurrent connections.
 const CONNECTIONS: usize = 64;
-/// Maximum size of a request with its headers, in bytes; hyper takes no less.
+/// Maximum size of a request including its headers, in bytes. This is the smallest value that hyper allows.
 const REQUEST: usize = 8192;
-/// Time after which an address is tried again that is taken, or not on this host yet.
+/// Delay before retrying a listen address that is in use or not yet configured on this host.
 const RETRY: Duration = Duration::from_secs(5);
-/// Pause after an error that is no single connection's.
+/// Delay after a listener error that is not specific to one connection.
 const REST: Duration = Duration::from_millis(100);
 
-/// Serves for ever. Calls `tell` with success or the error whenever it begins or fails to listen.
+/// Runs the HTTP server forever. Calls `tell` with the result whenever it starts listening or fails to.
 pub async fn serve(listen: SocketAddr, vips: &[IpAddr], source: Source, tell: impl Fn(Result<(), String>)) {
     let mut before = 0;
     let listener = loop {
         match TcpListener::bind(listen).await {
             Ok(listener) => break listener,
-            // The listener of the former definition ends in a moment.
+            // The listener for the previous configuration may still be shutting down.
             Err(error) if error.kind() == std::io::ErrorKind::AddrInUse && before < 10 => {
                 before += 1;
                 tokio::time::sleep(REST).await;
@@ -57,11 +58,11 @@ pub async fn serve(listen: SocketAddr, vips: &[IpAddr], source: Source, tell: im
     let mut handles: VecDeque<AbortHandle> = VecDeque::new();
     loop {
         let Ok((stream, _)) = listener.accept().await else {
-            // No descriptor is left, for example.
+            // This happens, for example, when the process runs out of file descriptors.
             tokio::time::sleep(REST).await;
             continue;
         };
-        // A wildcard address has the shared ones among it. Clients have no business here.
+        // A wildcard listener also matches the VIPs, but VIP clients must not reach this endpoint.
         if stream.local_addr().is_ok_and(|own| vips.contains(&own.ip().to_canonical())) {
             continue;
         }
@@ -74,7 +75,7 @@ pub async fn serve(listen: SocketAddr, vips: &[IpAddr], source: Source, tell: im
         }
         let source = source.clone();
         handles.push_back(connections.spawn(async move {
-            // No error is reported: a reader that has gone or was too slow knows it.
+            // Ignore errors. A client that disconnected or was too slow already knows.
             let _ = timeout(LIMIT, answer(stream, source)).await;
         }));
     }

@@ -1,7 +1,7 @@
-//! Observers, which only watch: the command of `on_event`, and readers of metrics or the page.
+//! Read-only observers of the agent: the `on_event` command, and HTTP clients of the metrics and status page.
 //!
-//! They are served by a thread of ordinary priority that asks the agent by its control socket, as any other program could.
-//! It shares no lock with the loop, so nothing that an observer does, or does not do, delays a renewal of the lease.
+//! They are served by a normal-priority thread that queries the agent through its control socket, like any other
+//! client. The thread shares no lock with the event loop, so an observer can never delay a lease renewal.
 
 mod hook;
 mod http;
@@ -23,10 +23,10 @@ use crate::observe::conditions::codes::host::METRICS_UNAVAILABLE;
 use crate::observe::warnings::Warnings;
 use crate::util::runtime::runtime;
 
-/// Maximum number of messages that the loop has not read yet. It reads them every second.
+/// Capacity of the message queue to the event loop, which drains it every second.
 const QUEUE: usize = 1024;
 
-/// The thread that serves the observers, and its results.
+/// Manages the thread that serves the observers and collects its results.
 #[derive(Default)]
 pub struct Observers {
     running: Option<Running>,
@@ -34,22 +34,22 @@ pub struct Observers {
 }
 
 struct Running {
-    /// Definition by which it runs.
+    /// The configuration that the thread was started with.
     by: Definition,
     told: mpsc::Receiver<Told>,
-    /// The thread ends when this is dropped.
+    /// The thread exits when this is dropped.
     _end: oneshot::Sender<()>,
 }
 
-/// Messages of the thread to the loop.
+/// A message from the observer thread to the event loop.
 enum Told {
     Event(Delivery),
-    /// Whether metrics can be read; else why not.
+    /// Whether the metrics endpoint is listening, or the error if it is not.
     Listening(Result<(), String>),
 }
 
 impl Observers {
-    /// Serves by this definition from now on. The command gets the events after this one.
+    /// Starts serving with this configuration. The command receives the events with an ID greater than `after`.
     pub fn start(&mut self, definition: &Definition, run_dir: PathBuf, after: u64) {
         let of = |d: &Definition| (d.on_event.clone(), d.metrics, d.vips.clone());
         if self.running.as_ref().is_some_and(|running| of(&running.by) == of(definition)) {
@@ -85,7 +85,7 @@ impl Observers {
         self.running = Some(Running { by: definition.clone(), told, _end: end });
     }
 
-    /// Reads the thread's messages. To be called about once a second.
+    /// Processes the thread's messages. Call this about once a second.
     pub fn check(&mut self, warnings: &Warnings) {
         let Some(running) = &mut self.running else {
             warnings.set_fault(&METRICS_UNAVAILABLE, None);
@@ -104,9 +104,9 @@ impl Observers {
     }
 }
 
-/// Serves the observers of the definition, for ever.
+/// Serves the configured observers forever.
 async fn serve(definition: Definition, run_dir: PathBuf, after: u64, tell: mpsc::Sender<Told>) {
-    // The loop is told without waiting for it.
+    // Use `try_send` so that this thread never waits for the event loop.
     let listen = async {
         let Some(metrics) = &definition.metrics else { return };
         let tell = |listening| drop(tell.try_send(Told::Listening(listening)));
@@ -120,6 +120,6 @@ async fn serve(definition: Definition, run_dir: PathBuf, after: u64, tell: mpsc:
         hook::deliver(hook, &run_dir, after, |delivery| drop(tell.try_send(Told::Event(delivery)))).await;
     };
     tokio::join!(listen, deliver);
-    // Not reached: at least one observer is served, and for ever.
+    // Unreachable, because at least one observer is configured and it runs forever.
     std::future::pending().await
 }

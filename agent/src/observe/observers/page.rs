@@ -1,7 +1,8 @@
-//! The page for people: one picture of the cluster as this host sees it. Made here whole, so that it needs no script; the
-//! script only fetches it again.
+//! The HTML status page, which shows the cluster from this host's point of view. It is rendered entirely on the server,
+//! so it works without JavaScript. The script only refreshes it.
 //!
-//! All text in it may come from others (names, answers of broken servers): [`Text`] escapes all of it.
+//! Any text on the page may be untrusted, such as names or responses from broken servers, so all of it is escaped with
+//! [`Text`].
 
 use std::collections::BTreeMap;
 use std::f64::consts::TAU;
@@ -14,20 +15,20 @@ use crate::observe::summary::{Trouble, troubles};
 use crate::observe::traffic::Rates;
 use crate::util::names::{counted, some};
 
-/// `/page.css`.
+/// Contents of `/page.css`.
 pub const STYLE: &str = include_str!("page.css");
-/// `/page.js`.
+/// Contents of `/page.js`.
 pub const SCRIPT: &str = include_str!("page.js");
 
-/// Number of events that are shown.
+/// Maximum number of events shown.
 const EVENTS: usize = 100;
-/// Number of colours for hosts; names tell them apart.
+/// Number of host colours. Hosts that share a colour are distinguished by name.
 const COLOURS: usize = 8;
-/// Radii in the ring, in its own units: the middle of the band, and of the names around it.
+/// Radii of the ring chart's band and of the labels around it, in SVG units.
 const BAND: f64 = 70.0;
 const NAMES: f64 = 96.0;
 
-/// Text from others, escaped when it is written.
+/// Untrusted text that is HTML-escaped when displayed.
 struct Text<T>(T);
 
 impl<T: Display> Display for Text<T> {
@@ -46,7 +47,7 @@ impl<T: Display> Display for Text<T> {
     }
 }
 
-/// The whole page.
+/// Renders the complete page.
 pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
     let s = status;
     let vips: Vec<String> = s.vips.iter().map(ToString::to_string).collect();
@@ -109,7 +110,7 @@ pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
     )
 }
 
-/// One line: whether all is well.
+/// Renders a one-line summary of the cluster's health.
 fn verdict(s: &Status, troubles: usize) -> String {
     let alive = s.hosts.iter().filter(|h| h.alive).count();
     let (class, mark, word) = match troubles {
@@ -128,7 +129,7 @@ fn problem(trouble: &Trouble) -> String {
     format!(r#"<div class="problem">{what}<p>{}</p></div>"#, Text(&trouble.remedy))
 }
 
-/// Ring that shows each host's present share of a service.
+/// Renders a ring chart of each host's current share of a service.
 fn ring(s: &Status, service: &Service) -> String {
     let all = f64::from(s.slices.max(1));
     let (mut arcs, mut names, mut told) = (String::new(), String::new(), Vec::new());
@@ -139,7 +140,7 @@ fn ring(s: &Status, service: &Service) -> String {
             continue;
         }
         let share = slices * 100.0 / all;
-        // A gap between neighbours, unless there is one host alone.
+        // Leave a gap between neighbouring arcs, unless one host has all the slices.
         let arc = if slices < all { (slices - all / 250.0).max(all / 500.0) } else { all };
         let _ = write!(
             arcs,
@@ -198,7 +199,7 @@ fn ring(s: &Status, service: &Service) -> String {
     )
 }
 
-/// A row of the table of hosts.
+/// Renders one row of the hosts table.
 fn row(s: &Status, i: usize, h: &Host) -> String {
     let mark = match h.state.as_str() {
         "serving" => "●",
@@ -213,7 +214,7 @@ fn row(s: &Status, i: usize, h: &Host) -> String {
         Some(ms) => format!("{} ago", age(ms / 1000)),
     };
     let share = s.share(h) * 100.0;
-    // The reasons of illnesses stand above the table.
+    // Health check errors are omitted here because they are shown above the table.
     let mut reasons: BTreeMap<(bool, &str), Vec<&String>> = BTreeMap::new();
     for (service, standing) in h.services.iter().filter(|_| h.alive) {
         let why = standing.why.as_deref().map(|why| if standing.healthy { why } else { "unhealthy" });
@@ -247,7 +248,7 @@ fn row(s: &Status, i: usize, h: &Host) -> String {
     )
 }
 
-/// Details of this host alone.
+/// Renders the details of the local host.
 fn here(s: &Status, rates: Option<Rates>) -> String {
     let view = match (&s.view.id, s.view.agreed) {
         (None, _) => "none yet".into(),
@@ -273,7 +274,7 @@ fn here(s: &Status, rates: Option<Rates>) -> String {
     items.iter().map(|(what, is)| format!("<dt>{what}<dd>{}\n", Text(is))).collect()
 }
 
-/// The list of events, the newest first.
+/// Renders the list of events, newest first.
 fn list(events: &[Event]) -> String {
     let item = |event: &Event| {
         let (class, mark) = match event.level {
@@ -296,7 +297,7 @@ fn list(events: &[Event]) -> String {
     }
 }
 
-/// The host's name, if the event's text does not have it.
+/// Renders the host's name, unless the event's text already contains it.
 fn subject(event: &Event) -> String {
     match event.text.contains(&event.host) {
         true => String::new(),
@@ -304,7 +305,7 @@ fn subject(event: &Event) -> String {
     }
 }
 
-/// A time in its largest unit.
+/// Formats a duration in the largest suitable unit.
 fn age(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),

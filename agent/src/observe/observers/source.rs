@@ -1,4 +1,5 @@
-//! Copies of the agent's last answers, for observers. With any number of readers, the agent is asked a few times a second.
+//! Caches the agent's latest responses for observers, so that the agent is queried only a few times a second regardless
+//! of the number of clients.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,10 +14,10 @@ use crate::control::messages::Status;
 use crate::observe::events::Event;
 use crate::observe::traffic::{Counters, Rates, Traffic};
 
-/// Time for which a copy is used.
+/// How long a cached response stays valid.
 const FRESH: Duration = Duration::from_millis(250);
 
-/// The copies. Clones share them.
+/// A cache of the agent's responses. Clones share the same cache.
 #[derive(Clone)]
 pub struct Source(Arc<Copies>);
 
@@ -30,11 +31,11 @@ struct Copies {
 
 type Answer<T> = Result<Arc<T>, String>;
 
-/// The last answer, and when it was asked for. Readers that come meanwhile wait for the same one.
+/// The latest response and the time it was requested. Concurrent readers wait for the same request.
 type Copy<T> = Mutex<Option<(Instant, Answer<T>)>>;
 
 impl Source {
-    /// The agent of this run directory.
+    /// Creates a cache for the agent that uses this run directory.
     pub fn new(run_dir: PathBuf) -> Self {
         let (status, events, traffic, counters) = Default::default();
         Source(Arc::new(Copies { run_dir, status, events, traffic, counters }))
@@ -55,20 +56,21 @@ impl Source {
         finish(async move { ask(&copies.run_dir, &copies.events, "/events", |_| ()).await }).await
     }
 
-    /// Packet rates; `None` before two readings.
+    /// Returns the packet rates, or `None` until there have been two readings.
     pub async fn rates(&self, status: &Status) -> Option<Rates> {
         self.0.traffic.lock().await.read(status)
     }
 }
 
-/// Finishes a request, even if the reader that asked for it has gone.
+/// Runs a request to completion even if the client that triggered it disconnects.
 async fn finish<T: Send + Sync + 'static>(
     asking: impl Future<Output = Answer<T>> + Send + 'static,
 ) -> Answer<T> {
     tokio::spawn(asking).await.map_err(|error| error.to_string())?
 }
 
-/// `complete` adds values to an answer that the agent does not have.
+/// Returns the cached response, or queries the agent if it is stale. `complete` fills in values that the agent does not
+/// provide.
 async fn ask<T: DeserializeOwned>(
     run_dir: &std::path::Path,
     copy: &Copy<T>,
