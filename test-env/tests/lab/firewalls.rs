@@ -1,5 +1,5 @@
-//! Firewalls of the host, with the ports open that docs/reference/firewalls.md names: nft, iptables, and the programs ufw and firewalld
-//! themselves. And Docker's rules for a published port.
+//! Tests onemac behind host firewalls that open the ports listed in docs/reference/firewalls.md: nft, iptables, and
+//! real installations of ufw and firewalld. Also tests Docker's rules for a published port.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -16,18 +16,19 @@ use onemac_test_env::{
 const PATIENCE: Duration = Duration::from_secs(20);
 const SSH: u16 = 22;
 
-/// Firewall of the hosts. Ssh to their own addresses is open all the time.
+/// A host firewall. SSH to the host's own addresses is always allowed.
 trait Firewall: Sized {
-    /// Closes a host, except for gossip between the hosts. New UDP flows may pass, where the firewall can express that: untracked
-    /// packets are not new.
+    /// Blocks incoming traffic except gossip between the hosts. Where the firewall can express it, new UDP flows are
+    /// allowed too, which does not match untracked packets.
     fn close(host: &Host) -> Result<Self>;
-    /// Lets DNS in, as docs/reference/firewalls.md says.
+    /// Allows DNS, as described in docs/reference/firewalls.md.
     fn open(&self, host: &Host) -> Result<()>;
-    /// Loads the same rules once more, as an operator does.
+    /// Reloads the same rules, as an operator would.
     fn reload(&self, host: &Host) -> Result<()>;
 }
 
-/// Rules of nft: only the service may enter by the service device, and the reverse path is checked as strictly as nft can.
+/// An nft firewall that allows only the service on the service interface, and applies the strictest reverse-path check
+/// that nft supports.
 struct Nft;
 
 impl Nft {
@@ -73,7 +74,7 @@ impl Firewall for Nft {
     }
 }
 
-/// The same rules in iptables. They replace the earlier ones, as `netfilter-persistent` does at boot.
+/// The same rules for iptables. Loading them replaces the existing rules, as `netfilter-persistent` does at boot.
 struct Iptables;
 
 impl Iptables {
@@ -115,7 +116,7 @@ impl Firewall for Iptables {
     }
 }
 
-/// The program ufw itself, as Debian sets it up.
+/// A real ufw with Debian's default setup.
 struct Ufw(OwnFiles);
 
 impl Firewall for Ufw {
@@ -155,14 +156,15 @@ impl Firewall for Ufw {
     }
 }
 
-/// The program firewalld itself with a message bus of its own. Devices that are in no zone are in the zone `drop`.
+/// A real firewalld with a private D-Bus instance. Interfaces that are not assigned to a zone fall into the `drop`
+/// zone.
 struct Firewalld {
     files: OwnFiles,
     _daemon: Process,
     _bus: Process,
 }
 
-/// Configuration of the bus: every user on it is root of the lab.
+/// D-Bus configuration. It allows everything, because the only user of the bus is the lab's root.
 const BUS: &str = "<busconfig><type>system</type><listen>unix:path=/run/dbus/system_bus_socket</listen>
 <auth>EXTERNAL</auth><policy context=\"default\"><allow user=\"*\"/><allow own=\"*\"/><allow send_destination=\"*\"/>
 <allow receive_sender=\"*\"/></policy></busconfig>";
@@ -239,14 +241,14 @@ fn ensure_all_served(lab: &Lab, when: &str, hosts: usize) -> Result<()> {
     Ok(())
 }
 
-/// Checks that machines can resolve the shared addresses, while the firewall lets no client in.
+/// Checks that other machines can resolve the VIPs while the firewall blocks all clients.
 fn ensure_shut(lab: &Lab) -> Result<()> {
     let asking = Prober::new(lab.clients(), 20, 20).watch(Duration::from_millis(200))?;
     lab.wait_until("the router knows where the shared addresses are", PATIENCE, || {
         let known = lab.router().ip("neigh show nud reachable")?;
         Ok([addr::VIP4.to_string(), addr::VIP6.to_string()].iter().all(|vip| known.contains(vip)))
     })?;
-    // From here on every client asks some more times.
+    // Give every client time to send a few more queries.
     std::thread::sleep(Duration::from_secs(1));
     let log = asking.stop()?;
     ensure!(log.queries() > 40 && log.unserved().len() == 40, "the firewall lets DNS in: {:?}", log.shares());
@@ -259,7 +261,7 @@ fn ensure_shut(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Checks that each host answers at its own addresses.
+/// Checks that each host responds on its own addresses.
 fn ensure_own_addresses(lab: &Lab) -> Result<()> {
     for host in lab.hosts() {
         for (client, own) in
@@ -272,7 +274,8 @@ fn ensure_own_addresses(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Returns the agent's incarnation, and the tables of onemac with all handles, which change if a table is made anew.
+/// Returns the agent's incarnation and a listing of onemac's tables. The listing includes handles, which change if a
+/// table is recreated.
 fn tables(host: &Host) -> Result<(u64, String)> {
     let life = host.status()?["incarnation"].as_u64().context("no incarnation in the status")?;
     let list = |family| host.netns().run("nft", &["-s", "-t", "-a", "list", "table", family, "onemac"]);
@@ -280,7 +283,7 @@ fn tables(host: &Host) -> Result<(u64, String)> {
     Ok((life, without_passing_chains(&tables)))
 }
 
-/// Checks that a reload changes nothing of onemac, and that no client gets two answers meanwhile.
+/// Checks that a firewall reload leaves onemac's tables unchanged, and that no client gets duplicate replies during it.
 fn ensure_left_alone(lab: &Lab, host: &Host, reload: impl Fn() -> Result<()>) -> Result<()> {
     for _ in 0..5 {
         let (life, before) = tables(host)?;
@@ -301,13 +304,14 @@ fn ensure_left_alone(lab: &Lab, host: &Host, reload: impl Fn() -> Result<()>) ->
             ensure!(before == after, "a reload changed the tables from\n{before}\nto\n{after}");
             return Ok(());
         }
-        // An agent that had to wait too long for a processor begins anew, with new tables.
+        // An agent that was starved of CPU starts a new incarnation and recreates its tables.
         lab.wait_settled()?;
     }
     bail!("{} never stayed as it was for a reload", host.name())
 }
 
-/// Checks that `onemac doctor` reads this firewall's rules: it reports whether DNS gets in, and that gossip does.
+/// Checks that `onemac doctor` understands this firewall's rules. It must report whether DNS is blocked, and that
+/// gossip is allowed.
 fn ensure_doctor_says(lab: &Lab, closed: bool) -> Result<()> {
     let host = lab.host(1);
     let mut definition = lab.definition().clone();
@@ -323,8 +327,8 @@ fn ensure_doctor_says(lab: &Lab, closed: bool) -> Result<()> {
     Ok(())
 }
 
-/// Checks a firewall: closed, it lets no client get an answer. Open, every client gets one, before and after a move; and a reload
-/// changes nothing of onemac.
+/// Tests one firewall. While it is closed, no client gets a reply. Once it is open, every client gets exactly one
+/// reply, both before and after slices move, and a reload does not affect onemac.
 fn ensure_works_behind<F: Firewall>() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease("3s"))?;
     lab.start_nameservers()?;
@@ -355,31 +359,31 @@ fn ensure_works_behind<F: Firewall>() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn behind_a_closed_nft_firewall_with_a_strict_reverse_path() -> Result<()> {
+fn works_behind_nft_with_strict_reverse_path_check() -> Result<()> {
     ensure_works_behind::<Nft>()
 }
 
 #[test]
 #[ignore = "needs root"]
-fn behind_iptables_with_the_rpfilter_match() -> Result<()> {
+fn works_behind_iptables_with_rpfilter() -> Result<()> {
     ensure_works_behind::<Iptables>()
 }
 
 #[test]
 #[ignore = "needs root"]
-fn behind_ufw() -> Result<()> {
+fn works_behind_ufw() -> Result<()> {
     ensure_works_behind::<Ufw>()
 }
 
 #[test]
 #[ignore = "needs root"]
-fn behind_firewalld() -> Result<()> {
+fn works_behind_firewalld() -> Result<()> {
     ensure_works_behind::<Firewalld>()
 }
 
 #[test]
 #[ignore = "needs root"]
-fn behind_the_kernels_strict_reverse_path_filter() -> Result<()> {
+fn works_with_strict_rp_filter() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease("3s"))?;
     for host in lab.hosts() {
         host.netns().sysctl(&[
@@ -400,8 +404,8 @@ fn behind_the_kernels_strict_reverse_path_filter() -> Result<()> {
 
 const PORT: u16 = 9000;
 
-/// The rules that Docker's own documentation of its rules (moby, `iptablesdoc`) shows for the default network and
-/// `docker run -p 9000:9000 -p 9000:9000/udp`; the one in the table raw since Docker 28. Docker itself is not run.
+/// The rules that Docker's documentation (moby, `iptablesdoc`) shows for the default network and `docker run -p
+/// 9000:9000 -p 9000:9000/udp`. The rule in the raw table was added in Docker 28. Docker itself is not run.
 const DOCKER: &str = "*nat
 :DOCKER - [0:0]
 -A PREROUTING -m addrtype --dst-type LOCAL -j DOCKER
@@ -476,7 +480,7 @@ fn ensure_published(lab: &Lab, ask: impl Fn(IpAddr, SocketAddr) -> Result<String
     lab.wait_settled()?;
     let who = everybody()?;
     ensure!(who.len() == 2 && !who.contains("h1"), "after the move served by {who:?}");
-    // At its own address each host answers as before.
+    // The drained host still responds on its own address.
     let who = ask(client_v4(1)[0], SocketAddr::new(lab.host(1).v4().into(), PORT))?;
     ensure!(who == "h1", "{who}");
     Ok(())
@@ -484,10 +488,10 @@ fn ensure_published(lab: &Lab, ask: impl Fn(IpAddr, SocketAddr) -> Result<String
 
 #[test]
 #[ignore = "needs root"]
-fn a_port_that_docker_publishes_is_served_on_the_shared_address() -> Result<()> {
+fn docker_published_port_is_served_on_vip() -> Result<()> {
     let (lab, _servers) = docker("")?;
     ensure_published(&lab, |client, server| fetch_tcp(lab.clients(), client, server, 20_000, PATIENCE))?;
-    // Datagrams to the shared address are untracked, so they are not translated.
+    // UDP packets to the VIP are untracked, so NAT does not apply to them.
     let vip = SocketAddr::new(addr::VIP4.into(), PORT);
     let answer = ask_udp(lab.clients(), client_v4(1)[0], vip, 50, Duration::from_secs(2));
     ensure!(answer.is_err(), "{answer:?}");
@@ -501,7 +505,7 @@ fn a_port_that_docker_publishes_is_served_on_the_shared_address() -> Result<()> 
 
 #[test]
 #[ignore = "needs root"]
-fn a_udp_port_that_docker_publishes_is_served_where_the_service_is_tracked() -> Result<()> {
+fn docker_published_udp_port_works_with_tracking() -> Result<()> {
     let service = "{ name: app, ports: [9000], protocols: [tcp, udp], track: always }";
     let (lab, _servers) = docker(&format!("services:\n  - {service}\n"))?;
     ensure_published(&lab, |client, server| {
@@ -509,10 +513,10 @@ fn a_udp_port_that_docker_publishes_is_served_where_the_service_is_tracked() -> 
     })
 }
 
-/// Rules that lose a service's clients on one host: every host names them.
+/// When rules on one host drop a service's traffic, every host reports it.
 #[test]
 #[ignore = "needs root"]
-fn published_ports_and_answers_that_rules_lose_are_named_on_every_host() -> Result<()> {
+fn all_hosts_report_rules_that_drop_service_traffic() -> Result<()> {
     let mut plan = Plan::hosts(2);
     plan.definition.more =
         "services:\n  - { name: app, ports: [9000], protocols: [udp] }\n  - { name: ssh, ports: [22] }\n"

@@ -1,9 +1,10 @@
-//! An operator's own objects stay unchanged; those of onemac are readable, and go away.
+//! Tests that the operator's own network configuration stays unchanged, and that onemac's objects can be listed and are
+//! cleaned up.
 
 use anyhow::{Result, ensure};
 use onemac_test_env::{Host, Lab, Plan, Snapshot};
 
-/// Adds rules, addresses, routes and settings of an operator, some of them close to an agent's.
+/// Adds operator-owned rules, addresses, routes and sysctls, some of which resemble the agent's.
 fn furnish(host: &Host) -> Result<()> {
     host.netns().run(
         "nft",
@@ -48,7 +49,7 @@ fn ensure_gone(host: &Host, when: &str) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn foreign_configuration_is_the_same_before_and_after() -> Result<()> {
+fn foreign_configuration_is_preserved() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
     let host = lab.host(1);
     furnish(host)?;
@@ -71,7 +72,7 @@ fn foreign_configuration_is_the_same_before_and_after() -> Result<()> {
     ensure_gone(host, "after SIGKILL and clean")?;
     before.ensure_same(&Snapshot::take(host.netns())?, "after SIGKILL and clean")?;
 
-    // A take-over in between must keep the former settings that the first agent has noted.
+    // An agent that takes over from a killed one must keep the original settings that the first agent recorded.
     host.start_agent()?;
     lab.wait_settled()?;
     host.kill_agent();
@@ -89,7 +90,7 @@ fn foreign_configuration_is_the_same_before_and_after() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn the_ruleset_lists_and_every_table_is_named_after_the_project() -> Result<()> {
+fn ruleset_is_listable_and_tables_are_named_onemac() -> Result<()> {
     for slices in [16, 1024, 4096] {
         let mut plan = Plan::hosts(2);
         plan.definition.slices = slices;
@@ -97,7 +98,8 @@ fn the_ruleset_lists_and_every_table_is_named_after_the_project() -> Result<()> 
         lab.start_agents()?;
         lab.wait_settled()?;
         let host = lab.host(1);
-        // Debian 12's nft is known to crash on some sets; run() fails on any exit status but 0.
+        // Debian 12's nft is known to crash on some sets. run() catches that, because it fails on any non-zero exit
+        // status.
         let text = host.netns().run("nft", &["list", "ruleset"])?;
         let names = tables(host)?;
         ensure!(!names.is_empty() && names.iter().all(|name| name.contains("onemac")), "{names:?}");

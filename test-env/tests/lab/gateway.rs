@@ -1,5 +1,5 @@
-//! All-active NAT: every director translates for its own clients, and the real servers behind them have one gateway, which
-//! all directors share.
+//! Tests active-active NAT. Each director translates for its own clients, and the real servers use a single gateway
+//! address that all directors share.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -14,18 +14,18 @@ use onemac_test_env::{
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Definition with the service `web`, over IPv4.
+/// Example configuration with an IPv4 service named `web`.
 const EXAMPLE: &str = include_str!("../../../examples/all-active-nat.yaml");
 const SERVERS: u8 = 2;
-/// First of four ports of servers that send when they have news. One service has two; two services lead to the same port of
-/// one server each.
+/// The first of four ports for servers that push data to their clients. One service uses two of the ports. The other
+/// two belong to two services that forward to the same port, each on a different server.
 const NEWS: u16 = 5302;
-/// MAC address of the gateway in a lab.
+/// MAC address of the shared gateway in a lab.
 const GATEWAY_MAC: &str = "06:bf:c0:00:02:35";
 
-/// Returns a service of one IP version with real servers behind the directors.
+/// Returns the config for a single-IP-version service whose real servers are behind the directors.
 fn service(name: &str, port: u16, gateway: IpAddr, server: impl Fn(u8) -> String) -> String {
-    // A listener for news would never accept the connections of health checks.
+    // The push listeners would never accept health check connections, so check a different port.
     let (checked, ports) = match port {
         NEWS => (5300, format!("{NEWS}, {}", NEWS + 1)),
         _ => (port, port.to_string()),
@@ -52,8 +52,8 @@ fn wait_healthy(lab: &Lab, hosts: &[usize]) -> Result<()> {
     .map(drop)
 }
 
-/// Waits until every director has its share: one whose servers were unhealthy a moment ago, or that clients did not reach, gets
-/// it back a little later.
+/// Waits until every director owns its share of the slices. A director regains its share with a short delay if its
+/// servers were just unhealthy or it was not receiving client traffic.
 fn wait_shared(lab: &Lab) -> Result<()> {
     let share = u64::from(lab.definition().slices) / lab.hosts().len() as u64;
     lab.wait_until("every director to have its share", PATIENCE, || {
@@ -65,7 +65,7 @@ fn wait_shared(lab: &Lab) -> Result<()> {
     lab.wait_settled().map(drop)
 }
 
-/// Returns the number of real servers' connections through a director.
+/// Returns the number of connections to real servers that go through the given director.
 fn carried(lab: &Lab, host: usize) -> Result<u64> {
     let status = lab.host(host).status()?;
     let services = status["services"].as_array().context("no services")?;
@@ -75,7 +75,7 @@ fn carried(lab: &Lab, host: usize) -> Result<u64> {
 
 #[test]
 #[ignore = "needs root"]
-fn every_director_translates_and_the_servers_have_one_gateway() -> Result<()> {
+fn active_active_nat_works_with_shared_gateway() -> Result<()> {
     let mut plan = Plan { gossip_network: true, ..Plan::hosts(3).lease("2s") };
     let v4 = |n: u8| format!("10.77.0.{}", 150 + n);
     let v6 = |n: u8| format!("2001:db8:77::2:{n}");
@@ -126,7 +126,7 @@ fn every_director_translates_and_the_servers_have_one_gateway() -> Result<()> {
         fetch_tcp(lab.clients(), client, vip, 200_000, PATIENCE)?;
     }
 
-    // Requests of the servers themselves to the outside.
+    // Check outbound requests made by the real servers themselves.
     let asked = client_v4(12);
     let _outside = Server::start(lab.clients(), "outside", &asked, 5301)?;
     let own = || -> Result<()> {
@@ -135,7 +135,7 @@ fn every_director_translates_and_the_servers_have_one_gateway() -> Result<()> {
             fetch_tcp(servers[0].netns(), servers[0].v4(), outside, 10_000, PATIENCE)?;
             ask_udp(servers[0].netns(), servers[0].v4(), outside, 100, PATIENCE)?;
         }
-        // The servers may ask for the service themselves: another one answers, or the same.
+        // A real server can also connect to the service, and is then served by itself or by another server.
         for server in &servers {
             fetch_tcp(server.netns(), server.v4(), vip, 10_000, PATIENCE)?;
             ask_udp(server.netns(), server.v4(), vip, 100, PATIENCE)?;
@@ -148,7 +148,7 @@ fn every_director_translates_and_the_servers_have_one_gateway() -> Result<()> {
         ensure!(pinged.contains(" 2 received") && !pinged.contains("DUP"), "{pinged}");
     }
 
-    // A planned move leaves connections where they are.
+    // A planned move leaves existing connections in place.
     let drained = lab.host(1).onemac(&["drain"])?;
     ensure!(drained.code == 0, "{drained:?}");
     lab.wait_settled()?;
@@ -159,7 +159,8 @@ fn every_director_translates_and_the_servers_have_one_gateway() -> Result<()> {
     lab.wait_settled()?;
     visitors.ask()?;
 
-    // Another program removes the rules: the gateway's device must not be up without its mask.
+    // Another program flushes the rules. The gateway interface must never be up without the rule that masks its MAC
+    // address.
     lab.host(1).netns().run("nft", &["flush", "ruleset"])?;
     lab.wait_until("the rules to be back", PATIENCE, || {
         Ok(lab.host(1).netns().run("nft", &["list", "ruleset"])?.contains("gateway_mask"))
@@ -172,7 +173,7 @@ fn every_director_translates_and_the_servers_have_one_gateway() -> Result<()> {
     let learned = lab.switch().learned(GATEWAY_MAC)?;
     ensure!(learned.is_none(), "the switch has learned the gateway's MAC address: {learned:?}");
 
-    // A director dies. The others find the same servers for its clients, whichever end sends first.
+    // A director fails. The others must map its connections to the same servers, whichever end sends first.
     let come = |(port, listeners): (u16, &Vec<TcpListener>)| Readers::come(&lab, port, listeners, 24);
     let mut readers =
         (NEWS..).zip(listeners.iter().chain(listeners.last())).map(come).collect::<Result<Vec<_>>>()?;
@@ -184,7 +185,7 @@ fn every_director_translates_and_the_servers_have_one_gateway() -> Result<()> {
     Visitors::come_from(lab.clients(), client_v4(30), 80)?;
     own()?;
 
-    // `clean` removes everything that a killed agent leaves.
+    // `clean` removes everything that a killed agent leaves behind.
     lab.host(3).signal_agent(Signal::SIGKILL)?;
     lab.host(3).wait_agent_exit(PATIENCE)?;
     let cleaned = lab.host(3).onemac(&["clean"])?;
@@ -195,10 +196,11 @@ fn every_director_translates_and_the_servers_have_one_gateway() -> Result<()> {
     Ok(())
 }
 
-/// The same servers answer through the director's own address, then through the shared gateway, and then as before.
+/// The same servers reply first through the director's own address, then through the shared gateway, and then through
+/// the director's address again.
 #[test]
 #[ignore = "needs root"]
-fn a_gateway_comes_and_goes_with_a_reload() -> Result<()> {
+fn reload_adds_and_removes_gateway() -> Result<()> {
     let mut plan = Plan { gossip_network: true, ..Plan::hosts(2).lease("2s") };
     let (_, web) = EXAMPLE.split_once("\nservices:\n").context("no services")?;
     let gateway = web.lines().find(|line| line.contains("gateway:")).context("no gateway")?;
@@ -231,7 +233,7 @@ fn a_gateway_comes_and_goes_with_a_reload() -> Result<()> {
         };
         served()?;
         if has_gateway {
-            // A host that cannot reach its servers leaves its clients to the other one.
+            // A host that cannot reach its real servers hands its clients over to the other host.
             let owned = || lab.host(1).status().and_then(|status| owned_slices(&status));
             lab.host(1).netns().ip("link set eth1 down")?;
             lab.wait_until("the host to give its slices up", PATIENCE, || Ok(owned()? == 0))?;
@@ -245,7 +247,7 @@ fn a_gateway_comes_and_goes_with_a_reload() -> Result<()> {
     Ok(())
 }
 
-/// Clients that wait for news of their servers, and both ends of their connections.
+/// Both ends of connections on which clients wait for the server to push data.
 struct Readers(Vec<(TcpStream, TcpStream)>);
 
 impl Readers {
@@ -255,7 +257,7 @@ impl Readers {
         let mut clients: Vec<TcpStream> =
             lab.clients().within(|| client_v4(count).into_iter().map(connect).collect())?;
         let mut ends = Vec::new();
-        // A server accepts its client a moment after that is connected.
+        // A server accepts a connection shortly after the client sees it as established.
         lab.wait_until("all clients to be connected to a server", PATIENCE, || {
             for listener in listeners {
                 listener.set_nonblocking(true)?;

@@ -1,4 +1,4 @@
-//! Guests of a cluster host: virtual machines and containers that use the shared addresses.
+//! Tests virtual machines and containers that run on a cluster host and use the VIPs.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -10,13 +10,13 @@ use onemac_test_env::{Host, Lab, Netns, Plan, addr};
 const PATIENCE: Duration = Duration::from_secs(30);
 const GUESTS: u8 = 20;
 
-/// Creates a guest with many addresses of the hosts' own network. `plug` makes its card `eth0`.
+/// Creates a guest with many addresses on the hosts' subnet. The `ip` commands in `plug` create its `eth0`.
 fn guest(lab: &Lab, host: &Host, plug: &str) -> Result<(Netns, Prober)> {
     let netns = Netns::create(&format!("{}guest", lab.prefix()))?;
     netns.sysctl(&[("net.ipv6.conf.default.accept_dad", "0"), ("net.ipv6.conf.all.accept_dad", "0")])?;
     host.netns().ip(&plug.replace("GUEST", netns.name()))?;
     netns.ip("link set lo up\nlink set eth0 up")?;
-    // Addresses that hosts of a larger lab would have.
+    // Use addresses that would belong to hosts in a larger lab.
     let both = |n| {
         [Ipv4Addr::new(192, 0, 2, n).into(), Ipv6Addr::new(0x2001, 0xdb8, 0, 1, 0, 0, 7, n.into()).into()]
     };
@@ -28,10 +28,10 @@ fn guest(lab: &Lab, host: &Host, plug: &str) -> Result<(Netns, Prober)> {
     Ok((netns, prober))
 }
 
-/// The service device is a bridge, and the guest one of its ports.
+/// The service interface is a bridge, and the guest is attached to one of its ports.
 #[test]
 #[ignore = "needs root"]
-fn guests_on_the_service_device_are_clients_of_all_hosts() -> Result<()> {
+fn bridged_guests_are_served_by_all_hosts() -> Result<()> {
     let mut plan = Plan::hosts(3);
     plan.definition.hosts[0].interface = "br0".into();
     let lab = Lab::build(&plan)?;
@@ -58,10 +58,11 @@ fn guests_on_the_service_device_are_clients_of_all_hosts() -> Result<()> {
     Ok(())
 }
 
-/// The kernel keeps what such a guest sends to the cluster MAC from the wire: `doctor` names the guest, and the other way.
+/// The kernel does not put frames from a macvlan guest to the cluster MAC on the network. `doctor` reports the guest
+/// and suggests a workaround.
 #[test]
 #[ignore = "needs root"]
-fn guests_beside_the_shared_device_are_named() -> Result<()> {
+fn doctor_reports_macvlan_guests() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     let host = lab.host(1);
     host.netns().ip("link add tap7 link eth0 type macvlan mode bridge")?;
@@ -71,7 +72,7 @@ fn guests_beside_the_shared_device_are_named() -> Result<()> {
     ensure!(prober.udp()?.answered_once() == 0, "it works by now: change docs/reference/interfaces.md");
     let said = host.onemac(&["doctor"])?.stdout;
     ensure!(said.contains("in another namespace cannot reach the VIPs"), "{said}");
-    // A second card of the guest leads to its host.
+    // Give the guest a second NIC that connects to its host.
     host.netns().ip(&format!(
         "link add cable type veth peer name eth1 netns {}\nlink set cable up\naddr add 10.99.0.1/30 dev cable",
         netns.name()

@@ -20,7 +20,7 @@ const INTERVAL: Duration = Duration::from_millis(50);
 
 #[test]
 #[ignore = "needs root"]
-fn clients_reach_a_host_at_its_own_addresses_and_the_switch_learns_it() -> Result<()> {
+fn host_is_reachable_and_switch_learns_its_mac() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
     let host = lab.host(2);
     let _server = host.start_server(9000)?;
@@ -38,7 +38,7 @@ fn clients_reach_a_host_at_its_own_addresses_and_the_switch_learns_it() -> Resul
 
 #[test]
 #[ignore = "needs root"]
-fn the_watch_on_the_switch_sees_a_mac_that_was_there_for_a_moment() -> Result<()> {
+fn fdb_watch_detects_briefly_learned_mac() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let mut watch = lab.switch().watch(lab.dir())?;
     let stranger = "02:00:00:00:99:99";
@@ -60,7 +60,7 @@ fn the_watch_on_the_switch_sees_a_mac_that_was_there_for_a_moment() -> Result<()
 
 #[test]
 #[ignore = "needs root"]
-fn nothing_stays() -> Result<()> {
+fn lab_cleans_up_on_drop() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
     lab.start_nameservers()?;
     let (prefix, dir) = (lab.prefix().to_owned(), lab.dir().to_owned());
@@ -76,14 +76,14 @@ fn nothing_stays() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_host_that_lost_its_power_comes_back_blank() -> Result<()> {
+fn power_cycle_resets_host_state() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
     let client = client_v4(1)[0];
     host.netns().run("nft", &["add", "table", "ip", "left"])?;
     host.power_off()?;
     assert_eq!(ping_all(lab.clients(), &[client], host.v4().into(), Duration::from_millis(300))?[&client], 0);
-    // Without a program under test this fails after the boot, at the agent; only the boot is tested here.
+    // Without a binary under test, this fails when it starts the agent. Only the boot before that matters here.
     let _ = host.power_on();
     assert!(!host.netns().run("nft", &["list", "tables"])?.contains("left"));
     lab.wait_until("the host answers again", PATIENCE, || {
@@ -148,7 +148,8 @@ fn other_errors_are_not_retried_during_a_stall() -> Result<()> {
     })
 }
 
-/// Runs `body` in a child process, because [`stall`] would stop the other tests in this one, and counts its retries.
+/// Runs `body` in a child process and counts its retries. A child is needed because [`stall`] would also stop the other
+/// tests in this process.
 fn expect_retries(expected: usize, body: impl FnOnce() -> Result<()>) -> Result<()> {
     if env::var_os(CHILD).is_some() {
         return body();
@@ -167,7 +168,7 @@ fn expect_retries(expected: usize, body: impl FnOnce() -> Result<()>) -> Result<
     Ok(())
 }
 
-/// Starts one host, and returns when its VIP answers.
+/// Starts a single host and waits until its VIP responds.
 fn start_lab() -> Result<Lab> {
     let lab = Lab::start(&Plan::hosts(1).lease("10s"))?;
     ensure!(Prober::new(lab.clients(), 5, 0).udp()?.unserved().is_empty(), "the VIP does not answer");
@@ -182,7 +183,8 @@ fn inject(lab: &Lab, rules: &str) -> Result<()> {
     lab.switch().netns().run("nft", &[&table]).map(drop)
 }
 
-/// Stops this whole process for a second, including the threads that measure stalls. Clients run before and after.
+/// Stops the whole process for one second, including the threads that measure stalls. Clients run before and after the
+/// stall.
 fn stall() -> Result<()> {
     run("sh", &["-c", "sleep 1; kill -STOP $PPID; sleep 1; kill -CONT $PPID; sleep 0.5"]).map(drop)
 }

@@ -1,4 +1,5 @@
-//! Hosts come and go: no client ever gets two answers, and all are served again.
+//! Tests failover as hosts fail and return. No client ever gets duplicate replies, and all clients are served again
+//! afterwards.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -17,13 +18,13 @@ fn prober(lab: &Lab) -> Prober {
 
 #[test]
 #[ignore = "needs root"]
-fn a_power_cut_heals_and_the_host_gets_its_share_back() -> Result<()> {
+fn failover_and_failback_after_power_loss() -> Result<()> {
     power_cut("unicast")
 }
 
 #[test]
 #[ignore = "needs root"]
-fn so_it_does_by_a_group_address() -> Result<()> {
+fn failover_and_failback_in_multicast_modes() -> Result<()> {
     addr::GROUP_MODES.into_iter().try_for_each(power_cut)
 }
 
@@ -41,7 +42,7 @@ fn power_cut(link: &str) -> Result<()> {
     log.ensure_never_twice("during the healing")?;
     let (time, hit) = log.healed(cut).context("some clients were never served again")?;
     eprintln!("{hit} clients lost queries; the last was served again after {time:?}");
-    // Clients of other hosts stay there, except for the few slices that keep the shares even.
+    // Clients of the other hosts stay where they are, except for the few slices that move to keep the shares even.
     let after = lab.wait_served("without h2", &["h1", "h3", "h4"])?;
     let moved: Vec<_> = prober(&lab)
         .clients()
@@ -70,19 +71,19 @@ fn power_cut(link: &str) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_power_cut_heals_with_short_timings_too() -> Result<()> {
+fn failover_works_with_short_timings() -> Result<()> {
     let mut plan = Plan::hosts(4);
     plan.definition.heartbeat = Some("50ms".to_owned());
     plan.definition.lease = Some("250ms".to_owned());
     let lab = Lab::start(&plan)?;
-    // Few clients and slow ones: an agent that waits 250 ms for a processor starts over, and rightly.
+    // Keep the client load low, because an agent that waits 250 ms for a CPU correctly starts a new incarnation.
     let watch = Prober::new(lab.clients(), 20, 20).watch(EVERY * 2)?;
     lab.host(2).power_off()?;
     lab.wait_settled()?;
     lab.host(2).power_on()?;
     lab.wait_settled()?;
-    // A busy machine delays an agent for longer than such a lease, and its clients with it. Then they get no answer for a while;
-    // but two answers are never right.
+    // A busy machine can delay an agent for longer than this short lease. Its clients then get no replies for a while,
+    // which is acceptable, but duplicate replies never are.
     lab.wait_until("everybody is served by all hosts", PATIENCE, || {
         let log = prober(&lab).udp()?;
         log.ensure_once("after the return")?;
@@ -93,7 +94,7 @@ fn a_power_cut_heals_with_short_timings_too() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn two_hosts_die_at_once_and_the_last_one_too() -> Result<()> {
+fn survives_loss_of_all_but_one_host() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(4))?;
     let watch = prober(&lab).watch(EVERY)?;
     lab.host(1).power_off()?;
@@ -114,14 +115,14 @@ fn two_hosts_die_at_once_and_the_last_one_too() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_whole_cluster_starts_and_stops_under_fire() -> Result<()> {
+fn cluster_starts_and_stops_under_load() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(4))?;
     lab.start_nameservers()?;
     let watch = prober(&lab).watch(EVERY)?;
     lab.start_agents()?;
     lab.wait_settled()?;
     sleep(EVERY * 5);
-    // One after another, in order: each hands its share over to the remaining ones.
+    // Stop the agents gracefully one at a time. Each hands its slices over to the remaining hosts.
     for number in 1..=3 {
         let status = lab.host(number).stop_agent()?;
         ensure!(status.success(), "{status}:\n{}", lab.host(number).agent_log(20));
@@ -129,7 +130,7 @@ fn a_whole_cluster_starts_and_stops_under_fire() -> Result<()> {
     }
     lab.wait_served("with h4 alone", &["h4"])?;
     lab.host(4).stop_agent()?;
-    // Its kernel answers until its lease ends, for an agent that may be started at once.
+    // The last host's kernel keeps serving until the lease expires, in case the agent is restarted immediately.
     let quiet = Instant::now() + Duration::from_secs(1);
     sleep(Duration::from_secs(2));
     let log = watch.stop()?;
@@ -146,7 +147,7 @@ fn a_whole_cluster_starts_and_stops_under_fire() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn an_orderly_stop_hands_over_with_hardly_a_gap() -> Result<()> {
+fn graceful_stop_hands_over_with_minimal_loss() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3).lease("3s"))?;
     let watch = prober(&lab).watch(EVERY)?;
     sleep(EVERY * 3);
@@ -158,8 +159,8 @@ fn an_orderly_stop_hands_over_with_hardly_a_gap() -> Result<()> {
     log.ensure_never_twice("during the hand-over")?;
     let (silence, client) = log.longest_silence(from, Instant::now()).context("no clients")?;
     eprintln!("longest silence {silence:?} at {client}");
-    // This is no matter of speed: a healing by expiry would leave every client of h1 without an answer to some thirty queries in
-    // a row, a hand-over without answers to a few at most.
+    // This check does not depend on machine speed. Failover by lease expiry would cost every client of h1 about thirty
+    // consecutive queries, whereas a handover costs a few at most.
     let hit = log.healed(from).context("some clients were never served again")?.1;
     let lost = log
         .clients
@@ -173,8 +174,8 @@ fn an_orderly_stop_hands_over_with_hardly_a_gap() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn the_kernel_of_a_dead_or_stopped_agent_falls_silent_by_itself() -> Result<()> {
-    // One host alone: no other host can cause the silence.
+fn host_fences_itself_when_agent_is_killed_or_stopped() -> Result<()> {
+    // Use a single host, so that no other host can be the reason why traffic stops.
     let lab = Lab::start(&Plan::hosts(1))?;
     let host = lab.host(1);
     type Blow = fn(&onemac_test_env::Host) -> Result<()>;
@@ -190,7 +191,7 @@ fn the_kernel_of_a_dead_or_stopped_agent_falls_silent_by_itself() -> Result<()> 
         sleep(EVERY * 3);
         let at = Instant::now();
         blow(host)?;
-        // The lease is 800 ms. One moment without a passing packet is not enough: it must last longer than that.
+        // The lease is 800 ms. A brief gap in accepted packets proves nothing, so require a gap longer than the lease.
         let mut last = (inside.passed()?, Instant::now());
         lab.wait_until(&format!("nothing passes after {what}"), PATIENCE, || {
             let now = inside.passed()?;
@@ -217,17 +218,17 @@ fn the_kernel_of_a_dead_or_stopped_agent_falls_silent_by_itself() -> Result<()> 
 
 #[test]
 #[ignore = "needs root"]
-fn a_stopped_agent_that_wakes_up_accepts_nothing_that_others_own() -> Result<()> {
+fn resumed_agent_causes_no_duplicate_replies() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     let watch = prober(&lab).watch(Duration::from_millis(50))?;
     let host = lab.host(2);
-    // Shorter than the lease, about as long, longer, and much longer than the expiry.
+    // The pauses are shorter than the lease, about as long, longer, and much longer than the expiry.
     for pause_ms in [300, 700, 800, 900, 1000, 1200, 3000] {
         host.signal_agent(Signal::SIGSTOP)?;
         sleep(Duration::from_millis(pause_ms));
         host.signal_agent(Signal::SIGCONT)?;
         lab.wait_settled()?;
-        // After a pause of nearly a lease the host may yet have to begin anew.
+        // After a pause of almost a full lease, the host may still have to start a new incarnation.
         let back = format!("it owns its share again after {pause_ms} ms");
         lab.wait_until(&back, PATIENCE, || Ok(owned_slices(&host.status()?)? > 0))?;
         lab.wait_settled()?;
@@ -239,7 +240,7 @@ fn a_stopped_agent_that_wakes_up_accepts_nothing_that_others_own() -> Result<()>
 
 #[test]
 #[ignore = "needs root"]
-fn a_killed_agent_that_is_started_again_disturbs_nobody() -> Result<()> {
+fn restart_after_kill_causes_no_duplicate_replies() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     let watch = prober(&lab).watch(EVERY)?;
     for _ in 0..3 {

@@ -1,4 +1,4 @@
-//! Certificates of the lab's own small authority.
+//! A minimal certificate authority for the lab.
 
 use anyhow::Result;
 use onemac_test_env::web::Identity;
@@ -6,7 +6,7 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, 
 
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    /// Certificate of the authority, in PEM.
+    /// The CA certificate in PEM format.
     pub certificate: String,
 }
 
@@ -15,18 +15,18 @@ impl Authority {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::new(Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        // With the default name, which the servers' certificates have too, OpenSSL takes those for self-signed.
+        // Server certificates use the default name. If the CA used it too, OpenSSL would treat them as self-signed.
         params.distinguished_name.push(DnType::CommonName, "lab authority");
         let certificate = params.self_signed(&key)?.pem();
         Ok(Authority { issuer: Issuer::new(params, key), certificate })
     }
 
-    /// Makes a server's certificate for this name.
+    /// Issues a server certificate for the given name.
     pub fn identity(&self, name: &str) -> Result<Identity> {
         self.sign(CertificateParams::new(vec![name.to_owned()])?)
     }
 
-    /// Makes an expired one.
+    /// Issues an expired server certificate for the given name.
     pub fn expired_identity(&self, name: &str) -> Result<Identity> {
         let mut params = CertificateParams::new(vec![name.to_owned()])?;
         params.not_before = date_time_ymd(2001, 1, 1);

@@ -1,4 +1,4 @@
-//! A lab whose services have health checks, and the statuses of its hosts.
+//! Helpers that build a lab with health-checked services and read its hosts' status.
 
 use std::fs;
 use std::time::Duration;
@@ -14,23 +14,23 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 /// Name in the web servers' certificates.
 pub const NAME: &str = "www.example.org";
 
-/// Service of Knot on every host. A busy machine is no fault: only a server that misses four checks in a row, of 400 ms each, is
-/// unhealthy.
+/// The DNS service, provided by Knot on every host. To tolerate a busy machine, a server is unhealthy only after it
+/// fails four consecutive 400 ms checks.
 pub const DNS: &str = "  - name: dns
     ports: [53]
     protocols: [udp, tcp]
     check: { type: dns, query: example.org, record: TXT, interval: 400ms, timeout: 400ms, fall: 4, rise: 2 }
 ";
-/// Service of Nginx on every host, see [`start_webs`].
+/// The web service, provided by nginx on every host. See [`start_webs`].
 pub const WEB: &str = "  - name: web
     ports: [80, 443]
     check: { type: https, port: 443, host: www.example.org, ca: ca.pem, interval: 400ms, timeout: 400ms, fall: 4, rise: 2 }
 ";
-/// Service without a check.
+/// A service without a health check.
 pub const ECHO: &str = "  - { name: echo, ports: [7000-7010] }\n";
 
-/// Builds a lab with these services, with nameservers and echo servers; no agent runs yet. The machine may stand still for a
-/// second or two.
+/// Builds a lab with the given services and starts nameservers and echo servers, but no agents. The lease tolerates
+/// machine stalls of a second or two.
 pub fn build(hosts: u8, services: &str) -> Result<Lab> {
     let mut plan = Plan::hosts(hosts).lease("3s");
     plan.definition.more = format!("services:\n{services}");
@@ -40,14 +40,14 @@ pub fn build(hosts: u8, services: &str) -> Result<Lab> {
     Ok(lab)
 }
 
-/// Builds the same lab, and starts its agents.
+/// Builds a lab with the given services and starts its agents.
 pub fn start(hosts: u8, services: &str) -> Result<Lab> {
     let lab = build(hosts, services)?;
     lab.start_agents()?;
     Ok(lab)
 }
 
-/// Starts a web server on every host, with a certificate of an authority that every host knows.
+/// Starts a web server on every host, with a certificate from a CA that every host trusts.
 pub fn start_webs(lab: &Lab) -> Result<(Authority, Vec<Web>)> {
     let authority = Authority::new()?;
     let start = |host: &Host| {
@@ -65,7 +65,7 @@ pub fn told(host: &Host, service: &str) -> Result<Value> {
     services.iter().find(|s| s["name"] == service).cloned().context("no such service")
 }
 
-/// Returns the number of a service's slices that each host owns, by its own status.
+/// Returns how many of a service's slices each host owns, according to its own status.
 pub fn owned(lab: &Lab, service: &str) -> Result<Vec<u64>> {
     let of = |host: &Host| -> Result<u64> {
         let status = host.status()?;
@@ -86,7 +86,7 @@ pub fn wait_owned(lab: &Lab, service: &str, wanted: &[u64]) -> Result<Duration> 
     })
 }
 
-/// Returns the entries of a service on `who` in every host's status.
+/// Returns the state of `service` on host `who`, as reported by each host.
 pub fn standings(lab: &Lab, who: &str, service: &str) -> Result<Vec<Value>> {
     let of = |host: &Host| {
         let status = host.status()?;
@@ -97,8 +97,8 @@ pub fn standings(lab: &Lab, who: &str, service: &str) -> Result<Vec<Value>> {
     lab.hosts().iter().map(of).collect()
 }
 
-/// Waits until every host reports a service as unhealthy on `who`, with this reason; and until `who` serves none of its slices
-/// and each other host serves some.
+/// Waits until every host reports the service as unhealthy on `who` with the given reason. Then waits until `who` owns
+/// none of the service's slices and every other host owns some.
 pub fn wait_left(lab: &Lab, who: &Host, service: &str, why: &str) -> Result<()> {
     lab.wait_until(&format!("all to tell that {service} is ill on {}: {why}", who.name()), PATIENCE, || {
         for told in standings(lab, &who.name(), service)? {

@@ -1,4 +1,4 @@
-//! Many checks of broken servers at once: they do not delay the agent's loop.
+//! Tests that many concurrent health checks against broken servers do not delay the agent's event loop.
 
 use std::fmt::Write as _;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -11,9 +11,10 @@ use socket2::{Domain, Socket, Type};
 use super::cluster::{DNS, PATIENCE, start, told, wait_owned};
 
 const SILENT_PORT: u16 = 9000;
-/// Number of silent services. With the others here there are 64, the most that a definition may have.
+/// Number of services whose server never responds. Together with the other services, this makes 64, the maximum that a
+/// configuration allows.
 const SILENT: u16 = 60;
-/// Names of the commands, the commands, and a part of the reported errors.
+/// Misbehaving check commands, each given as its name, its script and part of the expected error.
 const COMMANDS: [(&str, &str, &str); 3] = [
     ("forks", "i=0; while [ $i -lt 40 ]; do sleep 1000 & i=$((i+1)); done; wait", "did not finish within"),
     ("hangs", "trap '' TERM INT HUP; sleep 1000", "did not finish within"),
@@ -22,7 +23,7 @@ const COMMANDS: [(&str, &str, &str); 3] = [
 
 #[test]
 #[ignore = "needs root"]
-fn checks_of_broken_servers_cost_no_lease_and_no_answer() -> Result<()> {
+fn failing_checks_do_not_disrupt_leases_or_traffic() -> Result<()> {
     let mut services = DNS.to_owned();
     for number in 1..=SILENT {
         write!(services, "  - {{ name: silent{number}, ports: [{}], check: {{ type: http, ", 8000 + number)?;
@@ -34,7 +35,7 @@ fn checks_of_broken_servers_cost_no_lease_and_no_answer() -> Result<()> {
     }
     let lab = start(2, &services)?;
     wait_owned(&lab, "dns", &[512, 512])?;
-    // Without a listener each check is refused at once.
+    // Measure a baseline. Without a listener, each check is refused immediately.
     let calm = leases(&lab)?;
     let _listeners = lab.hosts().iter().map(|host| listen(host.netns())).collect::<Result<Vec<_>>>()?;
     wait_owned(&lab, "dns", &[512, 512])?;
@@ -51,7 +52,7 @@ fn checks_of_broken_servers_cost_no_lease_and_no_answer() -> Result<()> {
             Ok(true)
         })?;
     }
-    // Some more rounds of all checks.
+    // Measure again over several more rounds of checks.
     let beside = leases(&lab)?;
     eprintln!("left of the lease in ms, lowest and median: {calm:?} in calm, {beside:?} beside the checks");
     wait_owned(&lab, "dns", &[512, 512])?;
@@ -60,7 +61,7 @@ fn checks_of_broken_servers_cost_no_lease_and_no_answer() -> Result<()> {
     Ok(())
 }
 
-/// Reads the rest of the hosts' leases many times; returns the lowest and the median.
+/// Samples the hosts' remaining lease time repeatedly, and returns the minimum and the median.
 fn leases(lab: &Lab) -> Result<(u64, u64)> {
     let mut left = Vec::new();
     for host in lab.hosts().iter().cycle().take(100) {
@@ -70,7 +71,7 @@ fn leases(lab: &Lab) -> Result<(u64, u64)> {
     Ok((left[0], left[left.len() / 2]))
 }
 
-/// Opens a port that accepts connections and sends nothing: the kernel alone accepts them.
+/// Opens a port on which the kernel completes handshakes, but nothing is ever sent.
 fn listen(netns: &Netns) -> Result<Socket> {
     netns.sysctl(&[("net.core.somaxconn", "65535")])?;
     netns.within(|| {

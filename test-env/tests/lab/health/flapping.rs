@@ -1,15 +1,16 @@
-//! A server that dies and returns again and again.
+//! Tests a server that repeatedly fails and recovers.
 
 use anyhow::{Result, ensure};
 
 use super::cluster::{DNS, PATIENCE, start, told, wait_owned};
 
-/// Number of failures. Each pause is twice the last one. A machine that stands still may hide one; the next one is longer still.
+/// Maximum number of failures to inject. The hold-down time doubles with each one. A machine stall may hide one
+/// hold-down, but the next is longer still.
 const ROUNDS: usize = 6;
 
 #[test]
 #[ignore = "needs root"]
-fn a_flapping_nameserver_is_held_out_ever_longer_and_comes_back() -> Result<()> {
+fn hold_down_grows_for_flapping_server() -> Result<()> {
     let lab = start(2, DNS)?;
     wait_owned(&lab, "dns", &[512, 512])?;
     let flapping = lab.host(2);
@@ -22,7 +23,7 @@ fn a_flapping_nameserver_is_held_out_ever_longer_and_comes_back() -> Result<()> 
             held = told["held_out_s"].as_u64().unwrap_or(0);
             Ok(told["healthy"] == false)
         })?;
-        // The server answers again at once, but is still held out.
+        // The server responds again immediately, but is still held down.
         flapping.start_nameserver()?;
         if pauses.last().is_none_or(|last| held > *last) && held > 0 {
             pauses.push(held);

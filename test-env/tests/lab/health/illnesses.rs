@@ -1,4 +1,4 @@
-//! Kinds of server faults: each time the service leaves the host, and no other service does.
+//! Tests different kinds of server faults. In each case, only the affected service moves off the host.
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
@@ -11,9 +11,9 @@ use super::cluster::{
     DNS, ECHO, NAME, WEB, build, close_to_checks, open_to_checks, start_webs, wait_left, wait_owned,
 };
 
-/// Fault of a server: how it begins, and how it ends.
+/// A server fault, with functions that inject and repair it.
 struct Illness {
-    /// Reason that every host reports, shortened to the room in a report.
+    /// The reason that every host reports, truncated to fit in a report.
     why: &'static str,
     begin: fn(&Patient<'_>) -> Result<()>,
     cure: fn(&Patient<'_>) -> Result<()>,
@@ -25,7 +25,8 @@ struct Patient<'a> {
     authority: &'a Authority,
 }
 
-/// Faults of the nameservers, one on each host in turn: a host that has just been unhealthy is held out for longer.
+/// Nameserver faults. Each is injected on a different host, because a host that was recently unhealthy is held down for
+/// longer.
 const OF_DNS: [Illness; 4] = [
     Illness {
         why: "returned SERVFAIL instead of NOERROR",
@@ -52,7 +53,7 @@ const OF_DNS: [Illness; 4] = [
     },
 ];
 
-/// Faults of the web servers, each on the host after the nameserver's.
+/// Web server faults. Each is injected on the host after the one with the nameserver fault.
 const OF_WEB: [Illness; 4] = [
     Illness {
         why: "the certificate is for elsewhere.example",
@@ -65,7 +66,7 @@ const OF_WEB: [Illness; 4] = [
         cure: cure_web,
     },
     Illness {
-        // One answer in two seconds, and requests wait in a queue.
+        // nginx is limited to one response every two seconds, and queues the other requests.
         why: "no response within 400 ms",
         begin: |patient| {
             let late = "limit_req_zone $host zone=late:1m rate=30r/m;\nlimit_req zone=late burst=10000;\n";
@@ -86,7 +87,7 @@ fn cure_web(patient: &Patient<'_>) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn whatever_the_illness_the_service_leaves_and_returns_and_no_other_moves() -> Result<()> {
+fn each_fault_moves_only_the_affected_service() -> Result<()> {
     let dns = DNS.replace("record: TXT", "record: TXT, answer: served");
     let lab = build(4, &format!("{dns}{WEB}{ECHO}"))?;
     let (authority, webs) = start_webs(&lab)?;

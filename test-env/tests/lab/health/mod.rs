@@ -1,4 +1,4 @@
-//! Services with health checks: a host loses a service that is unhealthy there, and no other one.
+//! Tests services with health checks. A host loses only those services that are unhealthy on it.
 
 mod certificates;
 mod cluster;
@@ -23,7 +23,7 @@ use cluster::{DNS, ECHO, PATIENCE, WEB, build, owned, standings, start, start_we
 
 #[test]
 #[ignore = "needs root"]
-fn a_host_whose_nameserver_dies_loses_port_53_and_keeps_the_rest() -> Result<()> {
+fn nameserver_failure_moves_only_dns_service() -> Result<()> {
     let lab = build(4, &format!("{DNS}{WEB}{ECHO}"))?;
     let (_authority, webs) = start_webs(&lab)?;
     lab.start_agents()?;
@@ -66,7 +66,7 @@ fn a_host_whose_nameserver_dies_loses_port_53_and_keeps_the_rest() -> Result<()>
 
 #[test]
 #[ignore = "needs root"]
-fn where_it_is_well_nowhere_all_serve_or_none_does() -> Result<()> {
+fn all_failed_policy_applies_when_no_host_is_healthy() -> Result<()> {
     for (all_failed, wanted) in [("serve", 512), ("silent", 0)] {
         let dns = DNS.replace("    check:", &format!("    all_failed: {all_failed}\n    check:"));
         let lab = start(2, &dns)?;
@@ -89,14 +89,16 @@ fn where_it_is_well_nowhere_all_serve_or_none_does() -> Result<()> {
     Ok(())
 }
 
-/// One host serves, the others stand by; a preferred one that returns takes over again only if `preempt` allows it.
+/// One host serves while the others are on standby. A preferred host that returns takes over again only if `preempt` is
+/// set.
 #[test]
 #[ignore = "needs root"]
-fn one_host_at_a_time_in_the_order_of_preference() -> Result<()> {
+fn single_mode_follows_host_preference() -> Result<()> {
     for preempt in [false, true] {
         let more = format!("    mode: single\n    hosts: [h2, h3, h1]\n    preempt: {preempt}\n");
         let lab = build(3, &format!("{DNS}{more}{ECHO}"))?;
-        // On a busy machine another host may be healthy first, and keep the service.
+        // Keep the other nameservers down at first. On a busy machine, another host could become healthy first and keep
+        // the service.
         lab.host(1).kill_nameserver();
         lab.host(3).kill_nameserver();
         lab.start_agents()?;
@@ -126,7 +128,7 @@ fn one_host_at_a_time_in_the_order_of_preference() -> Result<()> {
         lab.host(2).power_on()?;
         let after = if preempt { [0, 1024, 0] } else { [0, 0, 1024] };
         wait_owned(&lab, "dns", &after)?;
-        // This state lasts.
+        // Check that this state is stable.
         sleep(Duration::from_secs(2));
         ensure!(owned(&lab, "dns")? == after, "{:?}", owned(&lab, "dns")?);
 
@@ -137,10 +139,11 @@ fn one_host_at_a_time_in_the_order_of_preference() -> Result<()> {
     Ok(())
 }
 
-/// With `preempt_delay` a preferred host that returns lets the other one serve for a while. At the start there is no other.
+/// With `preempt_delay`, a preferred host that returns lets the other host keep serving for a while. The delay does not
+/// apply at startup, when no other host is serving.
 #[test]
 #[ignore = "needs root"]
-fn a_preferred_host_waits_before_it_takes_over() -> Result<()> {
+fn preempt_delay_postpones_takeover() -> Result<()> {
     let more = "    mode: single\n    hosts: [h2, h1]\n    preempt: true\n    preempt_delay: 15s\n";
     let lab = start(2, &format!("{DNS}{more}"))?;
     wait_owned(&lab, "dns", &[0, 1024])?;
@@ -161,7 +164,7 @@ fn a_preferred_host_waits_before_it_takes_over() -> Result<()> {
     Ok(())
 }
 
-/// Waits until one host owns all slices of DNS; dead hosts have no status.
+/// Waits until the given host owns all DNS slices. It queries only that host, because failed hosts have no status.
 fn wait_until_owner(lab: &Lab, number: usize) -> Result<()> {
     lab.wait_until("the next host serves", PATIENCE, || {
         let status = lab.host(number).status()?;

@@ -1,4 +1,4 @@
-//! Knowledge of a service's health outlives the program, and follows the definition.
+//! Tests that service health state survives an agent restart and follows configuration changes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use super::cluster::{
 
 #[test]
 #[ignore = "needs root"]
-fn a_restart_moves_neither_what_is_ill_nor_what_is_well() -> Result<()> {
-    // A restart must take less time than the check needs to find a service unhealthy.
+fn restart_preserves_health_state() -> Result<()> {
+    // The check must take longer to declare a service unhealthy than a restart takes.
     let dns = DNS.replace("400ms", "200ms").replace("fall: 4", "fall: 25");
     let lab = start(3, &format!("{dns}{ECHO}"))?;
     lab.wait_settled()?;
@@ -23,7 +23,7 @@ fn a_restart_moves_neither_what_is_ill_nor_what_is_well() -> Result<()> {
     wait_left(&lab, lab.host(2), "dns", ":53")?;
     let (dns, echo) = (owned(&lab, "dns")?, owned(&lab, "echo")?);
 
-    // If a slice moved for a moment, another host would answer, or none.
+    // If a slice moved even briefly, a client would get a reply from another host or no reply at all.
     let watch = Prober::new(lab.clients(), 60, 60).watch(Duration::from_millis(200))?;
     for host in lab.hosts() {
         let before = host.status()?;
@@ -54,13 +54,13 @@ fn a_restart_moves_neither_what_is_ill_nor_what_is_well() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_reload_begins_changes_and_ends_checks() -> Result<()> {
+fn reload_adds_changes_and_removes_checks() -> Result<()> {
     let lab = start(2, DNS)?;
     wait_owned(&lab, "dns", &[512, 512])?;
     lab.host(2).set_nameserver_answer("fresh")?;
     let _server = lab.host(1).start_server(9001)?;
 
-    // A service that only h1 has, and an answer that h2 does not give.
+    // Add a service that only h1 runs, and require a DNS answer that h2 does not give.
     let added =
         "  - name: mirror\n    ports: [9001]\n    check: { type: tcp, interval: 300ms, timeout: 300ms }\n";
     let changed = DNS.replace("record: TXT", "record: TXT, answer: served");
@@ -68,7 +68,8 @@ fn a_reload_begins_changes_and_ends_checks() -> Result<()> {
     wait_left(&lab, lab.host(2), "dns", "returned fresh instead of served")?;
     wait_left(&lab, lab.host(2), "mirror", "connection refused")?;
 
-    // Without its check the service counts as healthy; without the other service no host reports that.
+    // With its check removed, the DNS service counts as healthy. The removed service no longer appears in any host's
+    // status.
     let unchecked: String =
         DNS.lines().filter(|line| !line.contains("check:")).map(|l| format!("{l}\n")).collect();
     reload(&lab, &unchecked)?;
@@ -82,7 +83,7 @@ fn a_reload_begins_changes_and_ends_checks() -> Result<()> {
     Ok(())
 }
 
-/// Gives every host these services.
+/// Reloads every host with the given services.
 fn reload(lab: &Lab, services: &str) -> Result<()> {
     let mut definition = lab.definition().clone();
     definition.more = format!("services:\n{services}");

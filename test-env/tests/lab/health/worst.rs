@@ -1,4 +1,4 @@
-//! Servers and commands that do their worst to the agent that checks them.
+//! Tests health checks against servers and commands that misbehave as badly as possible.
 
 use std::net::TcpListener;
 
@@ -7,15 +7,15 @@ use onemac_test_env::{Host, Lab};
 
 use super::cluster::{ECHO, PATIENCE, build};
 
-/// Check whose command forks, fills its output and never ends.
+/// A check whose command forks, floods its output and never exits.
 const COMMAND: &str =
     "{ type: exec, command: [/bin/sh, -c, \"sleep 60 & yes\"], interval: 400ms, timeout: 400ms }";
-/// Check of a server that accepts connections and sends nothing.
+/// A check against a server that accepts connections but never responds.
 const SILENT: &str = "{ type: http, port: 9000, interval: 400ms, timeout: 400ms }";
 
 #[test]
 #[ignore = "needs root"]
-fn checks_that_do_their_worst_delay_no_renewal() -> Result<()> {
+fn slow_health_checks_do_not_delay_lease_renewal() -> Result<()> {
     let mut services = String::from(ECHO);
     for number in 0..32 {
         let check = if number % 4 == 0 { COMMAND } else { SILENT };
@@ -46,7 +46,7 @@ fn checks_that_do_their_worst_delay_no_renewal() -> Result<()> {
     Ok(())
 }
 
-/// Returns the shortest rest of the lease seen during fifty renewals, in milliseconds.
+/// Returns the minimum remaining lease time seen during fifty renewals, in milliseconds.
 fn smallest_lease(lab: &Lab, host: &Host) -> Result<u64> {
     let (mut from, mut least) = (None, u64::MAX);
     lab.wait_until("fifty renewals", PATIENCE, || {
