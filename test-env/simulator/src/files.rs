@@ -1,4 +1,4 @@
-//! The definition files that a run puts on its hosts, by number.
+//! The numbered config files that a run installs on its hosts.
 
 use std::net::SocketAddr;
 use std::sync::LazyLock;
@@ -13,13 +13,13 @@ use crate::config::Config;
 use crate::dice::Dice;
 use crate::name::name;
 
-/// The cluster's secret, and the key of its definitions' names.
+/// The cluster secret, which is also the key used to derive configuration IDs.
 pub const SECRET: [u8; 32] = [7; 32];
-/// The secret of a host that has missed its change.
+/// The secret on a host that has missed a secret rotation.
 pub const OLD_SECRET: [u8; 32] = [6; 32];
-/// Number of the first file that leaves hosts out. Those before it differ in weights alone.
+/// Number of the first file that omits hosts. Earlier files differ only in their weights.
 pub const FEWER_HOSTS: u8 = 4;
-/// Number of a file that differs from the first one in a key without effect.
+/// Number of a file that differs from the first one only in a setting that has no effect.
 pub const ODD: u8 = 7;
 
 static PLAIN: LazyLock<Definition> = LazyLock::new(|| {
@@ -27,7 +27,7 @@ static PLAIN: LazyLock<Definition> = LazyLock::new(|| {
     onemac_config::parse("", text).expect("the definition is valid")
 });
 
-/// Returns a file; 0 is the one with which the run begins.
+/// Returns the file with the given number. The run starts with file 0.
 pub fn file(config: &Config, number: u8) -> Named {
     let mut dice = Dice::new(config.seed, 10);
     let mut other = Dice::new(config.seed, 100 + u64::from(number));
@@ -70,7 +70,7 @@ pub fn file(config: &Config, number: u8) -> Named {
     Named::new(definition, &SECRET)
 }
 
-/// Returns the file of a cluster of one host, copied from the first one under another name.
+/// Returns the config of a single-host cluster, copied from the first file but with a different cluster name.
 pub fn copy(config: &Config, host: usize) -> Named {
     let mut definition = Definition::clone(&file(config, 0).definition);
     definition.cluster = "copy".into();
@@ -78,7 +78,7 @@ pub fn copy(config: &Config, host: usize) -> Named {
     Named::new(definition, &SECRET)
 }
 
-/// Returns a service as a file has it. Every third run has one with sessions.
+/// Converts a service to its config file representation. Every third run has a service with session tracking.
 fn service(config: &Config, service: &Service, port: u16) -> file::Service {
     let (mode, preempt) = match service.mode {
         Mode::Single { preempt } => (file::Mode::Single, preempt),

@@ -1,5 +1,5 @@
-//! A host's kernel as the protocol sees it: it holds slice states and the end of a lease, carries out changes one by one, and
-//! continues without its agent.
+//! Model of a host's kernel as the protocol sees it. It stores the slice states and the lease expiry time, applies
+//! changes one at a time, and keeps running without its agent.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,23 +13,24 @@ use crate::clock::{At, MS};
 use crate::mask::Mask;
 use crate::name::index;
 
-/// Connections that live on other hosts: by host and slice, the time at which the newest one began. The entry covers all older
-/// ones, whether they live or not.
+/// Connections that are open on other hosts. Maps each host and slice to the start time of its newest connection. An
+/// entry also covers all older connections, whether or not they are still open.
 pub type Elsewhere = BTreeMap<(usize, u32), At>;
 
 /// Request to the kernel.
 #[derive(Clone, Debug)]
 pub enum Work {
-    /// Hold exactly these slice states, decided at this time, and do not reset these connections of inherited slices.
+    /// Install exactly these slice states, which were decided at the given time, and do not reset the given connections
+    /// in inherited slices.
     Apply(Change, Elsewhere, At),
-    /// Set the end of the lease.
+    /// Set the lease expiry time.
     Renew(Time),
-    /// Remove all slice states: the agent has ended in order.
+    /// Remove all slice states, because the agent has exited gracefully.
     Clear,
 }
 
 impl Work {
-    /// Returns the end of the lease in the request; `Some(None)` for no lease.
+    /// Returns the lease expiry time that the request sets, if any. `Some(None)` means that it removes the lease.
     pub fn lease(&self) -> Option<Option<Time>> {
         match self {
             Work::Apply(change, ..) => Some(change.lease_until),
@@ -48,22 +49,22 @@ pub struct Holds {
     pub accepted: Mask,
     /// Accepted slices whose unknown connections are reset.
     pub resets: Mask,
-    /// Accepted slices whose unknown connections are reset unless they are known to live elsewhere.
+    /// Accepted slices whose unknown connections are reset unless they are known to be open on another host.
     pub heir: Mask,
     /// Accepted slices without resets, because another host has connections.
     pub silent: Mask,
-    /// Connections known to live elsewhere.
+    /// Connections known to be open on other hosts.
     pub elsewhere: Elsewhere,
     /// Slices whose packets are accepted if another host relays them.
     pub incoming: Mask,
     /// Relayed slices, by receiving host.
     pub relaying: Vec<(usize, Mask)>,
-    /// Slices whose connections are accepted, but no new flows.
+    /// Slices for which established connections are accepted, but new flows are not.
     pub connections: Mask,
 }
 
 impl Holds {
-    /// Converts slice states into quick masks.
+    /// Converts slice states into bitmasks for fast lookup.
     pub fn of(told: &SliceStates, elsewhere: Elsewhere, services: &[Service], slices: u32) -> Self {
         let mask = |set: &dyn Fn(&ServiceSlices) -> SliceSet| {
             Mask::of(&slice_states::pick(told, set), services, slices)
@@ -89,55 +90,56 @@ impl Holds {
 /// Kernel of one host, with the queue of its agent's requests.
 #[derive(Debug, Default)]
 pub struct Kernel {
-    /// Slice states that are in force while the lease runs.
+    /// Slice states that are in effect while the lease is valid.
     pub holds: Holds,
     /// Time at which the agent decided on these states.
     pub decided: At,
-    /// End of the lease, on the host's clock.
+    /// Lease expiry time, on the host's clock.
     pub lease_until: Time,
-    /// Delay by which the kernel notices the end of a lease, in nanoseconds.
+    /// Delay with which the kernel notices that a lease has expired, in nanoseconds.
     pub late: u64,
     /// Requests of this host's agents, each with the number of the agent.
     pub queue: VecDeque<(u64, Work)>,
-    /// Longest time for a change, in milliseconds.
+    /// Maximum time to apply a change, in milliseconds.
     pub slow_ms: u64,
-    /// Refused changes, in thousandths.
+    /// Fraction of changes that are rejected, in thousandths.
     pub refuses: u64,
-    /// Time before which the kernel carries out no change.
+    /// Time until which the kernel applies no changes.
     pub stuck_until: At,
-    /// Time before which the kernel accepts no renewal.
+    /// Time until which the kernel rejects renewals.
     pub no_renewals_until: At,
-    /// Whether the wall clock has jumped: the kernel is silent until it gets another end of the lease.
+    /// Whether the wall clock has jumped. If so, the kernel accepts no traffic until it is given a new lease expiry
+    /// time.
     pub jumped: bool,
-    /// Slices with living connections here.
+    /// Slices that have open connections on this host.
     pub alive: Mask,
-    /// Time at which the newest connection of each slice began, living or not.
+    /// Start time of each slice's newest connection, whether or not it is still open.
     pub began: Vec<At>,
 }
 
 impl Kernel {
-    /// Whether the lease runs when the host's clock shows `now`.
+    /// Returns whether the lease is valid when the host's clock reads `now`.
     pub fn is_open(&self, now: Time) -> bool {
         now.0 < self.lease_until.0.saturating_add(self.late) && self.lease_until.0 > 0 && !self.jumped
     }
 
-    /// Whether decisions of the agent still wait in the queue.
+    /// Returns whether any of the agent's changes are still queued.
     pub fn is_behind(&self) -> bool {
         self.queue.iter().any(|(_, work)| matches!(work, Work::Apply(..)))
     }
 
-    /// Returns the longest time, from `now` on, until all requests are carried out, if none is refused.
+    /// Returns the maximum time from `now` until all requests have been applied, assuming that none is rejected.
     pub fn takes(&self, now: At) -> At {
         let one = (self.slow_ms + 1) * MS;
         self.stuck_until.saturating_sub(now) + one * (self.queue.len() as u64 + 2)
     }
 
-    /// Returns the time at which the newest connection of a slice began.
+    /// Returns the start time of a slice's newest connection.
     pub fn newest(&self, slice: u32) -> At {
         self.began.get(slice as usize).copied().unwrap_or_default()
     }
 
-    /// Begins connections of these slices.
+    /// Opens connections in these slices.
     pub fn connect(&mut self, served: &Mask, now: At) {
         self.alive = self.alive.or(served);
         for slice in served.iter() {
@@ -148,7 +150,7 @@ impl Kernel {
         }
     }
 
-    /// Returns the slices whose new flows the kernel itself accepts when the host's clock shows `now`.
+    /// Returns the slices for which the kernel directly accepts new flows when the host's clock reads `now`.
     pub fn accepts(&self, now: Time) -> Mask {
         if self.is_open(now) { self.holds.accepted } else { Mask::default() }
     }

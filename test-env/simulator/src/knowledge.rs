@@ -1,28 +1,30 @@
-//! Spread of knowledge: the news that has reached each host, directly or through others, and the pairs of hosts that are apart.
+//! Tracks what each host has learned about the others, directly or indirectly, and which pairs of hosts are
+//! partitioned.
 
 use crate::clock::At;
 use crate::config::{Config, fastest};
 
-/// News of a host: its incarnation, and the time of the report. A report is ignored where a later incarnation is known, so the
-/// incarnation comes first.
+/// An update about a host, consisting of its incarnation and the time of its report. The incarnation comes first in the
+/// ordering, because a report is ignored once a later incarnation is known.
 pub type News = (u64, At);
 
-/// Times that define a partition, in true time.
+/// Thresholds that define a partition, in real time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Apart {
-    /// Time for which one side has received nothing.
+    /// Time for which one side must have received nothing.
     pub deaf: At,
-    /// Time for which the other side has received nothing.
+    /// Time for which the other side must have received nothing.
     pub mute: At,
-    /// Time after the first news within which more of it comes, if its host lives and is heard.
+    /// Time after the first update within which further ones arrive, provided that the sender is up and reachable.
     pub more: At,
-    /// Part of a stop that a stopped agent does not notice.
+    /// Portion of a pause that the paused agent does not notice.
     pub unnoticed: At,
 }
 
 impl Apart {
-    /// Computes the times: one of two hosts has had no news of the other for half a lease, for which it waits for answers; and
-    /// the other has had none of it for an expiry, after which it gives it up. In true time, by fast clocks.
+    /// Computes the thresholds in real time, assuming the fastest clocks. One host must have had no update about the
+    /// other for half a lease, which is how long it waits for acknowledgements. The other must have had none for the
+    /// expiry period, after which it considers its peer down.
     pub fn of(config: &Config) -> Self {
         let t = config.timing;
         Apart {
@@ -34,56 +36,64 @@ impl Apart {
     }
 }
 
-/// Reason to excuse two hosts although they are not apart now.
+/// Reason to keep tolerating a conflict between two hosts although they are not currently partitioned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum After {
-    /// No reason, except for the time left of an earlier excuse.
+    /// There is no reason, apart from the remainder of an earlier grace period.
     #[default]
     Nothing,
-    /// Neither had received news for [`Apart::deaf`] when one of them stopped, and none has come since.
+    /// Neither host had received an update for [`Apart::deaf`] when one of them stopped, and none has arrived since.
     NoNews,
-    /// The first news came at this time. It may be the last that there was: a host whose messages come late is not about to act.
+    /// The first update arrived at this time. It may also be the last one that was sent, so a host whose messages are
+    /// delayed is not necessarily about to act.
     First(At),
-    /// News had come, but its reader stopped before it can have taken effect.
+    /// An update arrived, but its receiver stopped before it could take effect.
     Stopped,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Pair {
     after: After,
-    /// End of the effects of their last partition.
+    /// When the effects of the pair's last partition end.
     until: At,
 }
 
-/// Two hosts are *apart* while the agents of both run (or one of them, if the other had waited this long in vain when it stopped,
-/// or when its kernel began to hang: that continues for the rest of a lease), one has had no news of the other for
-/// [`Apart::deaf`], and the other none of it for [`Apart::mute`]. Hosts of two versions are apart if one has received no report
-/// made within that time, for only the older one gives way. A report that is older than that when it comes is no news.
+/// Tracks which hosts are partitioned from each other.
 ///
-/// They are no longer apart when news has come to either for [`Apart::more`]; its reader's kernel then needs some time to follow.
-/// Until then two owners are excused; and until news has come to a host itself for as long, it cannot know the other's living
-/// connections. Reports of a joining host that has had no news of their reader for [`Apart::mute`] are no news: it may serve at
-/// any time, unpredictably.
+/// Two hosts are *partitioned* while both agents are running, one has had no update about the other for
+/// [`Apart::deaf`], and the other has had none for [`Apart::mute`]. It is enough for one agent to be running if the
+/// other had already waited that long when it stopped or when its kernel hung, because that state persists for the rest
+/// of its lease. Hosts with different versions are partitioned if one of them has received no report created within
+/// that time, because only the older version yields. A report that is already older than that on arrival does not count
+/// as an update.
+///
+/// The partition ends once either host has been receiving updates for [`Apart::more`], and that host's kernel then
+/// needs some time to react. Until then, two owners are tolerated. A host cannot know the other's open connections
+/// until it has itself been receiving updates for that long. Reports from a joining host that has had no update about
+/// their receiver for [`Apart::mute`] do not count, because that host may start serving at any time without warning.
 #[derive(Debug)]
 pub struct Knowledge {
     hosts: usize,
-    /// Newest news; row: the host that has it, column: the host that it is about.
+    /// Matrix of the latest updates. The row is the host that has the update, and the column is the host that it is
+    /// about.
     known: Vec<News>,
-    /// Time of the last news, in running time of the reading host's agents: a stopped or dead one does not wait.
+    /// Time of the last update, measured in the running time of the receiver's agents, because a paused or dead agent
+    /// is not waiting.
     heard: Vec<At>,
-    /// Time since which each host's agent runs without a stop.
+    /// Time since which each host's agent has been running without interruption.
     runs: Vec<Option<At>>,
-    /// Earlier running time of each host's agents.
+    /// Previously accumulated running time of each host's agents.
     ran: Vec<At>,
     /// Time at which each host's agent last stopped.
     stopped: Vec<At>,
-    /// Version of the protocol of each host's agent.
+    /// Protocol version of each host's agent.
     versions: Vec<u8>,
-    /// Time until which renewed news of another host changes nothing in a host's kernel, because that hangs or is slow.
+    /// Time until which a fresh update about another host has no effect on a host's kernel, because the kernel is hung
+    /// or slow.
     hangs: Vec<At>,
-    /// Excuses of two hosts together, the one with the smaller number first.
+    /// Grace periods for each pair of hosts, indexed with the lower host number first.
     pairs: Vec<Pair>,
-    /// Excuses of one host towards another.
+    /// Grace periods for each host with respect to each other host.
     views: Vec<Pair>,
     apart: Apart,
 }
@@ -99,7 +109,7 @@ impl Pair {
         }
     }
 
-    /// Notes news from a host that may have been `apart` until now.
+    /// Records an update from a host. `apart` specifies whether the pair was partitioned until now.
     fn hears(&mut self, apart: bool, now: At, more: At, takes: At) {
         match self.after {
             After::First(at) if now >= at + more => self.ends(now + takes),
@@ -123,7 +133,7 @@ impl Pair {
 }
 
 impl Knowledge {
-    /// Creates the state without any news.
+    /// Creates the initial state, in which no host has received any updates.
     pub fn new(hosts: usize, apart: Apart) -> Self {
         Knowledge {
             hosts,
@@ -144,7 +154,7 @@ impl Knowledge {
         a * self.hosts + b
     }
 
-    /// Changes the excuses of two hosts, together and in each direction.
+    /// Modifies the grace periods of two hosts, both for the pair and for each direction.
     fn each(&mut self, a: usize, b: usize, does: impl Fn(&mut Pair)) {
         let (ab, ba) = (self.of(a, b), self.of(b, a));
         does(&mut self.pairs[ab.min(ba)]);
@@ -152,12 +162,12 @@ impl Knowledge {
         does(&mut self.views[ba]);
     }
 
-    /// Returns the time of the newest report of `of` that has reached `host`.
+    /// Returns the time of the newest report from `of` that has reached `host`.
     pub fn known(&self, host: usize, of: usize) -> At {
         self.known[self.of(host, of)].1
     }
 
-    /// Notes that an agent has read news of `of`. Its kernel follows after at most `takes`.
+    /// Records that an agent has read an update about `of`. Its kernel reacts within `takes`.
     pub fn reached(&mut self, to: usize, of: usize, news: News, now: At, takes: At) {
         let i = self.of(to, of);
         let known = self.known[i];
@@ -168,8 +178,8 @@ impl Knowledge {
         if now.saturating_sub(news.1) >= self.apart.mute {
             return;
         }
-        // An older version gives way when it receives the newer one's reports that it serves, and these may take as long as this
-        // one.
+        // An older version yields once it receives reports that the newer one is serving, and those may be delayed as
+        // much as this one.
         let late = if self.versions[to] == self.versions[of] { 0 } else { now - news.1 };
         let takes = takes + late * 2;
         let (back, apart) = (self.of(of, to), self.are_apart(to, of, now));
@@ -180,38 +190,38 @@ impl Knowledge {
             self.views[back].after = After::NoNews;
         }
         if self.silence(to, of, now) >= self.apart.deaf {
-            // The host's lease has left the silent host out, and ends as soon as its kernel can end it.
+            // The host's lease excludes the silent host, and is revoked as soon as the kernel can do so.
             self.hangs[i] = now + takes;
         }
         self.heard[i] = self.has_run(to, now).saturating_sub(late);
     }
 
-    /// Returns the running time of a host's agents until now.
+    /// Returns the total running time of a host's agents so far.
     fn has_run(&self, host: usize, now: At) -> At {
         self.ran[host] + self.runs[host].map_or(0, |since| now.saturating_sub(since))
     }
 
-    /// Returns the running time of a host's agents without news of another one.
+    /// Returns how long a host's agents have been running without an update about another host.
     fn silence(&self, host: usize, of: usize, now: At) -> At {
         self.has_run(host, now).saturating_sub(self.heard[self.of(host, of)])
     }
 
-    /// Notes the start of an agent, which knows no incarnations of the other hosts.
+    /// Records the start of an agent, which does not yet know the other hosts' incarnations.
     pub fn starts(&mut self, host: usize, version: u8, now: At, takes: At) {
         let readable = std::mem::replace(&mut self.versions[host], version) == version;
         self.runs(host, now, takes);
-        // Until its kernel has been emptied the last agent's lease runs on, which may leave silent hosts out.
+        // The previous agent's lease, which may exclude silent hosts, remains valid until the kernel has been cleared.
         self.hangs(host, now, takes);
         let row = host * self.hosts;
         self.known[row..row + self.hosts].iter_mut().for_each(|news| news.0 = 0);
         let has_run = self.has_run(host, now);
         self.heard[row..row + self.hosts].fill(has_run);
         for other in 0..self.hosts {
-            // Nor does its kernel keep the former slice states.
+            // The kernel also discards the previous slice states.
             let waits = |after| matches!(after, After::NoNews | After::First(_));
             self.each(host, other, |p| p.ends_after(waits, now + takes));
             if !readable {
-                // Until now neither could read the other's living connections.
+                // Until now, neither host could parse the other's reports about its open connections.
                 for of in [self.of(other, host), self.of(host, other)] {
                     self.views[of].after = After::NoNews;
                 }
@@ -219,7 +229,7 @@ impl Knowledge {
         }
     }
 
-    /// Notes that an agent can act again. Its kernel follows after at most `takes`.
+    /// Records that an agent is running again. Its kernel reacts within `takes`.
     pub fn runs(&mut self, host: usize, now: At, takes: At) {
         if self.runs[host].is_none() {
             self.ran[host] += (now - self.stopped[host]).min(self.apart.unnoticed);
@@ -230,7 +240,7 @@ impl Knowledge {
         }
     }
 
-    /// Notes that an agent cannot act any more.
+    /// Records that an agent has stopped running.
     pub fn stops(&mut self, host: usize, now: At) {
         for other in 0..self.hosts {
             let apart = self.are_silent(host, other, now, self.apart.deaf);
@@ -242,7 +252,7 @@ impl Knowledge {
         }
     }
 
-    /// Notes that a kernel needs this long from now to follow its agent.
+    /// Records that a kernel needs `takes` from now to catch up with its agent.
     pub fn delayed(&mut self, host: usize, now: At, takes: At) {
         for other in 0..self.hosts {
             self.each(host, other, |p| {
@@ -257,8 +267,9 @@ impl Knowledge {
         }
     }
 
-    /// Notes that a kernel hangs, and needs this long from now to follow its agent. If the agent had waited for news in vain
-    /// before, its lease leaves the silent hosts out. It cannot revoke that now, as if it had stopped.
+    /// Records that a kernel is hung and needs `takes` from now to catch up with its agent. If the agent had already
+    /// timed out waiting for updates, its lease excludes the silent hosts. It cannot revoke that lease now, just as if
+    /// it had stopped.
     pub fn hangs(&mut self, host: usize, now: At, takes: At) {
         for other in 0..self.hosts {
             if self.silence(host, other, now) >= self.apart.deaf {
@@ -269,12 +280,12 @@ impl Knowledge {
         self.delayed(host, now, takes);
     }
 
-    /// Whether two hosts are apart now.
+    /// Returns whether two hosts are currently partitioned.
     pub fn are_apart(&self, a: usize, b: usize, now: At) -> bool {
         self.are_silent(a, b, now, self.apart.mute)
     }
 
-    /// Whether one has had no news for [`Apart::deaf`], and the other none for `mute`.
+    /// Returns whether one host has had no update for [`Apart::deaf`] and the other none for `mute`.
     fn are_silent(&self, a: usize, b: usize, now: At, mute: At) -> bool {
         if self.runs[a].or(self.runs[b]).is_none() {
             return false;
@@ -288,15 +299,16 @@ impl Knowledge {
         a != b && (of_a.min(of_b) >= self.apart.deaf || cannot_agree) && of_a.max(of_b) >= mute
     }
 
-    /// Whether the behaviour of two hosts at the time `then` is excused by a partition. `then` is now or earlier, and since the
-    /// last time that they were apart.
+    /// Returns whether a conflict between two hosts at time `then` is tolerated because of a partition. `then` must lie
+    /// between the last time they were partitioned and now.
     pub fn is_excused(&self, a: usize, b: usize, then: At) -> bool {
         let (ab, ba) = (self.of(a, b), self.of(b, a));
         self.pairs[ab.min(ba)].is_excused(then) || self.are_apart(a, b, then)
     }
 
-    /// Whether a host could not know another one's living connections at the time `then`: they are apart, or were and it has had
-    /// no news since, or the other one reports in a version that it cannot read.
+    /// Returns whether a host was unable to know another host's open connections at time `then`. This is the case if
+    /// they are partitioned, if it has had no update since a partition, or if the other host uses a protocol version
+    /// that it cannot parse.
     pub fn could_not_know(&self, host: usize, of: usize, then: At) -> bool {
         self.versions[host] != self.versions[of]
             || self.views[self.of(host, of)].is_excused(then)

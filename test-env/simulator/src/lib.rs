@@ -1,17 +1,16 @@
-//! A deterministic simulator of a cluster.
+//! A deterministic cluster simulator.
 //!
-//! The simulator drives [`onemac_decisions::agent::Agent`], the same that the daemon drives, through worlds in which clocks
-//! drift, hosts crash, stall and return, kernels are late or refuse, and datagrams are lost, doubled,
-//! delayed and reordered, on links that are cut one way or both. A seed is a world: it reproduces a run to
-//! the letter.
+//! The simulator drives the same [`onemac_decisions::agent::Agent`] as the daemon. In its simulated worlds, clocks
+//! drift, hosts crash, stall and recover, kernels delay or reject changes, datagrams are lost, duplicated, delayed and
+//! reordered, and links fail in one or both directions. A seed reproduces a run exactly.
 //!
-//! A run ([`run::run`]) has two phases. In the first, [`fault`]s happen and the [`check`]ers watch that no flow ever has two
-//! owners and no living connection is reset. In the second everything heals, and within stated bounds every slice must have its
-//! owner, and clients whose connections died with a host must be told. A run that fails is repeated with as few faults as it
-//! needs ([`shorten`]).
+//! A run ([`run::run`]) has two phases. In the first, [`fault`]s are injected while the [`check`]ers verify that no
+//! flow ever has two owners and no live connection is reset. In the second, all faults heal. Within stated time bounds,
+//! every slice must then have an owner, and clients whose connections died with a host must receive a reset. A failing
+//! run is reduced to a minimal set of faults ([`shorten`]).
 //!
-//! Not modelled: the content of packets, the kernel's rules (rules/tests/ruleset/packets.rs has them), the
-//! authentication of datagrams, and several machines that share one name.
+//! The simulator does not model packet contents, the kernel's rules (which are tested in
+//! rules/tests/ruleset/packets.rs), datagram authentication, or several machines with the same name.
 
 pub mod check;
 pub mod clock;

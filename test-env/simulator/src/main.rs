@@ -1,4 +1,4 @@
-//! `test-env/sim`: runs the simulator and reports broken promises.
+//! `test-env/sim`: runs the simulator and reports invariant violations.
 
 use std::process::ExitCode;
 
@@ -14,38 +14,40 @@ use onemac_sim::stories::violations;
 use onemac_sim::summary::{Series, Summary, run_all};
 use onemac_testkit::progress;
 
-/// Number of runs with other dice for the faults of a broken run.
+/// Number of other seeds with which the faults of a failing run are replayed.
 const OTHERS: u64 = 100;
 
-/// Runs the protocol through every fault that dice can think of, and says whether a promise was broken.
+/// Runs the protocol under randomly generated faults and reports whether an invariant is violated.
 #[derive(Parser)]
 #[command(name = "test-env/sim")]
 struct Arguments {
     /// Number of runs.
     #[arg(long, default_value_t = 2000)]
     seeds: u64,
-    /// The first seed. The same seed is the same run, to the letter.
+    /// The first seed. A given seed always produces exactly the same run.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// Hosts of every run, 2 to 10 [by seed: 2 in four runs of ten, otherwise 3 to 9].
+    /// Number of hosts in every run, from 2 to 10. By default the seed decides: 2 in four out of ten runs, otherwise 3
+    /// to 9.
     #[arg(long, value_parser = clap::value_parser!(u8).range(2..=10))]
     hosts: Option<u8>,
-    /// Policy for a part of a cluster [by seed: every fourth run is `majority`].
+    /// Partition policy. By default the seed decides, and every fourth run uses `majority`.
     #[arg(long)]
     policy: Option<Policy>,
-    /// Only runs with an admin who edits files, gives commands and restarts agents [by seed: every tenth].
+    /// Only do runs in which an admin edits files, issues commands and restarts agents. By default, one run in ten is
+    /// of this kind.
     #[arg(long, conflicts_with = "policy")]
     admin: bool,
-    /// Runs at a time [one a processor].
+    /// Number of runs to execute in parallel. Defaults to one per CPU.
     #[arg(long)]
     threads: Option<usize>,
-    /// Number of violations after which no more runs begin.
+    /// Stop starting new runs after this many violations.
     #[arg(long, default_value_t = 20)]
     enough: usize,
-    /// Tell the run of the first seed in full; one that breaks a promise with as few faults as it needs.
+    /// Print the full trace of the first seed's run. A failing run is first reduced to a minimal set of faults.
     #[arg(long)]
     tell: bool,
-    /// Leave out a rule of the protocol, to see it noticed.
+    /// Disable a protocol rule, to verify that the simulator detects the resulting violation.
     #[arg(long, value_name = "RULE", value_parser = rules())]
     without: Option<Mutation>,
 }
@@ -56,7 +58,7 @@ enum Policy {
     Majority,
 }
 
-/// Parser for the rules, by their names in docs/protocol.md.
+/// Returns a parser for the rule names used in docs/protocol.md.
 fn rules() -> impl TypedValueParser<Value = Mutation> {
     PossibleValuesParser::new(RULES.iter().map(|(name, _)| *name)).try_map(|name| Mutation::without(&name))
 }
@@ -107,7 +109,8 @@ fn main() -> ExitCode {
         println!("{violation}\nthe same with fewer faults:");
         short.iter().for_each(|planned| println!("{planned}"));
         println!("{how}");
-        // Any change of the core turns a seed into another run; these faults go on showing whether the bug is fixed.
+        // Any change to the core makes a seed produce a different run, but this fault list can still show whether the
+        // bug is fixed.
         let others = violations(OTHERS, config.mutation, &short, &config);
         println!("with other dice the same faults break a promise in {} of {OTHERS} runs\n", others.len());
     } else {

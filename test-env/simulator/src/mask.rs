@@ -1,14 +1,14 @@
-//! Sets of slices of all services, small and quick.
+//! Compact, fast sets of slices across all services.
 
 use onemac_core::report::Claims;
 use onemac_core::service::Service;
 
-/// Set of up to 256 slices over all services.
+/// A set of up to 256 slices across all services.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mask([u64; 4]);
 
 impl Mask {
-    /// Returns the claims of a world with `slices` slices for each of `services`.
+    /// Converts claims into a mask, given that each of the `services` has `slices` slices.
     pub fn of(claims: &Claims, services: &[Service], slices: u32) -> Mask {
         let mut mask = Mask::default();
         for (i, service) in services.iter().enumerate() {
@@ -59,7 +59,7 @@ impl Mask {
         self.0.iter().map(|word| word.count_ones()).sum()
     }
 
-    /// Returns the slices.
+    /// Iterates over the slices in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
         self.0.into_iter().enumerate().flat_map(|(i, mut word)| {
             std::iter::from_fn(move || {
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_slices_of_a_set_are_named_in_order() {
+    fn iterates_over_slices_in_order() {
         let slices = [0, 1, 63, 64, 100, 191, 192, 255];
         let mut mask = Mask::default();
         slices.iter().for_each(|&slice| mask.insert(slice));

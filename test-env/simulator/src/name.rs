@@ -1,4 +1,4 @@
-//! Names of hosts.
+//! Host names.
 
 /// Returns the name of a host.
 pub fn name(host: usize) -> String {

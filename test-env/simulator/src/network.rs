@@ -9,45 +9,48 @@ use onemac_decisions::commands::AdminCommand;
 use crate::clock::{At, MS};
 use crate::dice::Dice;
 
-/// Bytes of a frame that are not its message.
+/// Number of bytes in a frame in addition to its message.
 const AROUND_A_MESSAGE: u64 = 52;
 
 /// Request for a list of connections.
 #[derive(Clone, Debug)]
 pub struct Ask {
-    /// Number of the request, to be repeated in the answer.
+    /// ID of the request, which the reply echoes.
     pub round: Stamp,
     /// Slices, by service.
     pub slices: Claims,
 }
 
-/// Newest connection of a slice on a host, and the time at which it began. The entry covers all older ones.
+/// A host and slice, with the start time of its newest connection. The entry also covers all older connections.
 pub type Newest = ((usize, u32), At);
 
 /// Content of a packet.
 #[derive(Clone, Debug)]
 pub enum Content {
-    /// Frame on the service wire, as the shipped program makes it.
+    /// A frame on the service network, encoded as by the real binary.
     Frame(Rc<[u8]>),
-    /// Message in a datagram, which holds for one agent of its receiver, or a greeting if there is no message.
+    /// A datagram that is only valid for one specific agent on the receiving host. It carries a message, or is a
+    /// greeting if it has none.
     Datagram {
-        /// Numbers of the agents that send and should receive it; 0 if the receiver is not known yet.
+        /// Numbers of the sending agent and of the intended receiving agent. The latter is 0 if the receiver is not
+        /// known yet.
         agents: (u64, u64),
         /// The message.
         bytes: Option<Rc<[u8]>>,
     },
-    /// Request for connections.
+    /// A request for a list of connections.
     Ask(Rc<Ask>),
-    /// Answer to a request.
+    /// The reply to such a request.
     List(Rc<List<Newest>>),
-    /// An operator's command, with its number.
+    /// An operator command and its ID.
     Command(u64, AdminCommand),
-    /// Outcome of a command.
+    /// The result of a command.
     Reply(u64, Result<String, String>),
 }
 
 impl Content {
-    /// Returns the size of the message in bytes. All but reports are small enough for every wire.
+    /// Returns the size of the message in bytes. Everything other than reports is small enough for any link and counts
+    /// as 0.
     pub fn size(&self) -> u64 {
         match self {
             Content::Frame(frame) => frame.len() as u64 - AROUND_A_MESSAGE,
@@ -57,7 +60,7 @@ impl Content {
     }
 }
 
-/// Packet on its way: a frame or a datagram.
+/// A packet in flight, which is either a frame or a datagram.
 #[derive(Clone, Debug)]
 pub struct Datagram {
     /// Sender of the packet.
@@ -66,25 +69,25 @@ pub struct Datagram {
     pub content: Content,
 }
 
-/// Damage of one direction of a host's port, or of a link between two hosts.
+/// Impairment of one direction of a host's port or of a link between two hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Damage {
-    /// Lost packets, in thousandths.
+    /// Fraction of packets that are lost, in thousandths.
     pub loss: u64,
     /// Additional delay of all packets, in milliseconds.
     pub late_ms: u64,
-    /// Longest further delay, which differs from packet to packet, in milliseconds.
+    /// Maximum additional random delay per packet, in milliseconds.
     pub jitter_ms: u64,
-    /// Interval in milliseconds at which all packets come at once; 0: as they are sent.
+    /// Interval at which packets are delivered in bursts, in milliseconds, or 0 to deliver them as they are sent.
     pub burst_ms: u64,
-    /// Size of the largest message that passes, in bytes; 0: any.
+    /// Maximum message size in bytes, or 0 for no limit.
     pub largest: u64,
-    /// Whether datagrams are lost, and frames pass.
+    /// Whether datagrams are dropped while frames still pass.
     pub no_datagrams: bool,
 }
 
 impl Damage {
-    /// Returns the time at which a packet passes that would have passed at `at`; none if it is lost.
+    /// Returns the delivery time of a packet that would otherwise be delivered at `at`, or `None` if it is lost.
     pub fn pass(&self, dice: &mut Dice, at: At, content: &Content) -> Option<At> {
         let is_datagram = !matches!(content, Content::Frame(_));
         let is_lost = self.no_datagrams && is_datagram
@@ -103,13 +106,13 @@ pub struct Network {
     hosts: usize,
     /// Faults of each link, by sender and receiver.
     links: Vec<Vec<Damage>>,
-    /// Lost datagrams, in thousandths.
+    /// Fraction of datagrams that are lost, in thousandths.
     pub loss: u64,
-    /// Doubled datagrams, in thousandths.
+    /// Fraction of datagrams that are duplicated, in thousandths.
     pub doubles: u64,
-    /// Longest delay of ordinary datagrams, in microseconds.
+    /// Maximum delay of ordinary datagrams, in microseconds.
     pub usual_us: u64,
-    /// Longest delay of one datagram in ten, in microseconds.
+    /// Maximum delay of the one datagram in ten that is slow, in microseconds.
     pub slow_us: u64,
 }
 
@@ -120,7 +123,7 @@ impl Network {
         Network { hosts, links, loss: 0, doubles: 0, usual_us: 2_000, slow_us: 8_000 }
     }
 
-    /// Begins or ends a fault of a link.
+    /// Adds or removes an impairment on a link.
     pub fn trouble(&mut self, from: usize, to: usize, trouble: Damage, begins: bool) {
         let link = &mut self.links[from * self.hosts + to];
         match link.iter().position(|&t| t == trouble) {
@@ -130,7 +133,7 @@ impl Network {
         }
     }
 
-    /// Returns the faults of a link.
+    /// Returns a link's current impairments.
     pub fn troubles(&self, from: usize, to: usize) -> &[Damage] {
         &self.links[from * self.hosts + to]
     }
@@ -140,12 +143,12 @@ impl Network {
         self.loss == 0 && self.slow_us <= 8_000 && self.links.iter().all(Vec::is_empty)
     }
 
-    /// Ends all faults.
+    /// Clears all faults.
     pub fn mend(&mut self) {
         *self = Network::new(self.hosts);
     }
 
-    /// Returns the delay of a datagram on a healthy link.
+    /// Returns a random delay for a datagram on a healthy link.
     pub fn way(&self, dice: &mut Dice) -> At {
         let longest = if dice.chance(100) { self.slow_us } else { self.usual_us };
         dice.between(100, longest) * 1000

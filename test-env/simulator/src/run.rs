@@ -1,4 +1,4 @@
-//! One run: faults, then healing.
+//! A single simulation run, consisting of a fault phase and a recovery phase.
 
 use onemac_core::node::{ASK_PAUSE_MAX, Partition};
 
@@ -15,28 +15,30 @@ use crate::world::{Counts, Excused, Violation, World, held_out_max};
 /// Result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// Counts of events.
+    /// Event counters.
     pub counts: Counts,
-    /// Double ownership that a partition excused.
+    /// Split brain that was tolerated because of a partition.
     pub excused: Excused,
     /// Time from the end of all faults until every slice had its owner.
     pub healed: Option<At>,
     /// Simulated duration.
     pub lasted: At,
-    /// Broken promise, if there was one.
+    /// The invariant violation, if there was one.
     pub violation: Option<Violation>,
-    /// Lines of the story, if it was requested.
+    /// Lines of the trace, if it was requested.
     pub story: Vec<String>,
 }
 
-/// Returns the time after that within which clients must get resets for connections that died with a host, as seen by its heir,
-/// even if other hosts have connections of the slice: the heir asks again after [`ASK_PAUSE_MAX`] at last, no datagram is lost
-/// any more, and then its kernel has to change.
+/// Returns the time after recovery within which clients must receive resets for connections that died with a host.
+///
+/// This applies from the successor's point of view, even if other hosts have connections in the slice. The successor
+/// repeats its request after at most [`ASK_PAUSE_MAX`], datagrams are no longer being lost, and its kernel then has to
+/// apply the change.
 pub fn answering_bound(config: &Config) -> At {
     nanos(ASK_PAUSE_MAX + config.timing.heartbeat * 4)
 }
 
-/// Returns the time after the healing in which nothing may move.
+/// Returns the period after recovery during which no slice may move.
 fn calm(config: &Config) -> At {
     nanos(config.timing.expiry() * 2).max(answering_bound(config) + nanos(config.timing.heartbeat))
 }
@@ -59,7 +61,8 @@ pub fn run(config: &Config, plan: &[Planned], tell: bool) -> Outcome {
 
 fn phases(world: &mut World, last_fault: At, healed: &mut Option<At>) -> Result<(), Violation> {
     let config = world.config.clone();
-    // Somebody must serve in whatever state an admin leaves the cluster. A command for another host may arrive for three seconds.
+    // At least one host must serve in whatever state an admin leaves the cluster. A command for another host may take
+    // up to three seconds to arrive.
     let left_alone =
         if config.kind == Kind::Admin { (config.healing_bound() * 5 / 4).max(3300 * MS) } else { 0 };
     world.run(config.trouble_ms * MS + left_alone, |_| false)?;
@@ -71,7 +74,8 @@ fn phases(world: &mut World, last_fault: At, healed: &mut Option<At>) -> Result<
     world.settle_definition();
     let returns = who_returns(world, &mut Dice::new(config.seed, 4));
     world.heal(|host| returns.contains(&host));
-    // A host that was blind or in trouble is held out for longer each time, and some trouble shows only after the healing.
+    // A host that received no VIP traffic or had a fault is held down for longer each time, and some faults only become
+    // apparent after they have healed.
     let is_held = |w: &World| (0..w.hosts.len()).any(|host| w.is_held_out(host));
     let held_until = start + held_out_max();
     let mut start = start;
@@ -88,7 +92,8 @@ fn phases(world: &mut World, last_fault: At, healed: &mut Option<At>) -> Result<
             return Err(Violation { at: world.now, property: "healed in time", text });
         }
         let whole_since = world.now;
-        // A datagram sent before the healing may disturb the cluster once more, but not for longer than the bound.
+        // A datagram sent before the faults healed may disturb the cluster once more, but not for longer than the
+        // bound.
         let patience = answering_bound(&config);
         let unanswered = |w: &World| w.now >= whole_since + patience && !w.unanswered(patience).is_empty();
         if !world.run(world.now + calm(&config), |w| !is_whole(w) || unanswered(w))? {
@@ -102,7 +107,8 @@ fn phases(world: &mut World, last_fault: At, healed: &mut Option<At>) -> Result<
     }
 }
 
-/// Chooses the hosts that return: in most runs all; in others the survivors must do, if they suffice.
+/// Chooses which hosts come back. In most runs all of them do. In the others, only as many return as the survivors need
+/// in order to serve.
 fn who_returns(world: &World, dice: &mut Dice) -> Vec<usize> {
     let all = world.config.hosts;
     if dice.chance(700) {

@@ -1,11 +1,12 @@
-//! Reduces a failing run to as few faults as it needs (delta debugging; Zeller and Hildebrandt, 2002).
+//! Reduces a failing run to a minimal set of faults using delta debugging (Zeller and Hildebrandt, 2002).
 
 use crate::config::Config;
 use crate::fault::Planned;
 use crate::run::run;
 use crate::world::Violation;
 
-/// Returns the shortest plan found that breaks the same promise, and its violation. `plan` must break one.
+/// Returns the shortest plan found that violates the same invariant, together with its violation. `plan` must cause a
+/// violation.
 pub fn shorten(config: &Config, plan: &[Planned], first: &Violation) -> (Vec<Planned>, Violation) {
     let fails =
         |plan: &[Planned]| run(config, plan, false).violation.filter(|v| v.property == first.property);

@@ -1,4 +1,4 @@
-//! Tools for tests that tell a story: by a plan, or step by step in a world of their own.
+//! Helpers for scenario tests, which either run a fault plan or drive their own world step by step.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use onemac_core::node::{Mutation, Node, Partition, Status};
 use onemac_core::service::Service;
 use onemac_core::time::Timing;
 
-/// Returns a quiet cluster with the default timing.
+/// Returns the parameters of a fault-free cluster with the default timing.
 pub fn config(hosts: usize, partition: Partition) -> Config {
     Config {
         seed: 1,
@@ -37,12 +37,12 @@ pub fn config(hosts: usize, partition: Partition) -> Config {
     }
 }
 
-/// Plans a fault at a time in milliseconds.
+/// Schedules a fault at the given time in milliseconds.
 pub fn at(ms: u64, fault: Fault) -> Planned {
     Planned { at: ms * MS, fault }
 }
 
-/// Returns the violations when the same faults meet other dice.
+/// Runs the same faults with several seeds and returns the violations.
 pub fn violations(
     seeds: u64,
     mutation: Option<Mutation>,
@@ -58,14 +58,14 @@ pub fn bits(hosts: &[usize]) -> Hosts {
     hosts.iter().map(|h| 1 << h).sum()
 }
 
-/// Returns a fault that loses all datagrams between these hosts, in one direction.
+/// Returns a fault that drops all datagrams from `from` to `to`.
 pub fn cut(from: &[usize], to: &[usize], ms: u64) -> Fault {
     Fault::Cut { from: bits(from), to: bits(to), ms }
 }
 
-/// Returns a plan in which ns2 hears every host; ns0 and ns1 on the one side and ns3 and ns4 on the other do not hear each other,
-/// and only three get a new definition. Datagrams are lost, so that nobody relays. A host that votes for a view without a host that
-/// it hears may make two owners.
+/// Returns a plan in which ns0 and ns1 are partitioned from ns3 and ns4, while ns2 hears every host. Only three hosts
+/// receive a new configuration, and datagrams are dropped so that no host relays reports. A host that votes for a view
+/// that omits a host it can hear may then cause split brain.
 pub fn two_sides() -> Vec<Planned> {
     let mut plan = no_datagrams(5);
     plan.extend([
@@ -78,13 +78,14 @@ pub fn two_sides() -> Vec<Planned> {
     plan
 }
 
-/// Returns faults by which no host gets datagrams from shortly before the fourth second on, so that none relays reports.
+/// Returns faults that stop all hosts from receiving datagrams shortly before the four-second mark, so that no host
+/// relays reports.
 pub fn no_datagrams(hosts: usize) -> Vec<Planned> {
     let into = Damage { no_datagrams: true, ..Damage::default() };
     (0..hosts).map(|host| at(3900, Fault::Port { host, into, out: Damage::default(), ms: 6000 })).collect()
 }
 
-/// Returns a cluster in which every slice has its owner, after a quiet time.
+/// Returns a cluster that has converged, so that every slice has its owner, and has then been idle for a while.
 pub fn whole(config: &Config) -> World {
     let mut world = World::new(config.clone(), &[], Checks::new(config, &[]));
     assert_eq!(world.run(6000 * MS, is_whole), Ok(true), "the cluster never came to be");
@@ -92,7 +93,7 @@ pub fn whole(config: &Config) -> World {
     world
 }
 
-/// Returns a cluster whose agents have crashed, and whose leases have run out.
+/// Returns a cluster whose agents have crashed and whose leases have expired.
 pub fn asleep(config: &Config) -> World {
     let mut world = World::new(config.clone(), &[], Checks::new(config, &[]));
     passes(&mut world, 2000);
@@ -101,7 +102,7 @@ pub fn asleep(config: &Config) -> World {
     world
 }
 
-/// Lets time pass, and checks that no promise is broken.
+/// Advances the time and asserts that no invariant is violated.
 pub fn passes(world: &mut World, ms: u64) {
     assert_eq!(world.run(world.now + ms * MS, |_| false), Ok(false));
 }
@@ -111,7 +112,7 @@ pub fn node(world: &World, host: usize) -> &Node {
     world.hosts[host].node.as_ref().expect("its agent runs")
 }
 
-/// Returns a host's status of itself and the others.
+/// Returns a host's view of its own status and that of its peers.
 pub fn status(world: &World, host: usize) -> Status {
     node(world, host).status(world.hosts[host].clock.read(world.now))
 }

@@ -1,4 +1,4 @@
-//! Many runs, and their results.
+//! Executes a series of runs and summarises their results.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,29 +11,29 @@ use crate::fault::plan;
 use crate::run::run;
 use crate::world::{Counts, Excused, Violation};
 
-/// Selection of runs.
+/// Specifies which runs to execute.
 #[derive(Clone, Debug)]
 pub struct Series {
     /// First seed.
     pub from: u64,
     /// Number of seeds.
     pub seeds: u64,
-    /// Number of hosts; none: chosen by the seed.
+    /// Number of hosts, or `None` to let the seed decide.
     pub hosts: Option<usize>,
-    /// Behaviour of a part of the cluster that is cut off; none: chosen by the seed.
+    /// Partition policy, or `None` to let the seed decide.
     pub partition: Option<Partition>,
-    /// Whether all runs are an admin's.
+    /// Whether all runs are admin runs.
     pub admin: bool,
-    /// Rule of the protocol that is left out.
+    /// Protocol rule to disable, if any.
     pub mutation: Option<Mutation>,
     /// Number of threads.
     pub threads: usize,
-    /// Number of violations after which no more runs begin.
+    /// Number of violations after which no new runs are started.
     pub enough: usize,
 }
 
 impl Series {
-    /// Returns the run of a seed.
+    /// Returns the parameters of the run for a seed.
     pub fn config(&self, seed: u64) -> Config {
         let config = match self.admin {
             true => Config::of_admin(seed, self.hosts),
@@ -48,21 +48,22 @@ impl Series {
 pub struct Summary {
     /// Number of runs.
     pub runs: u64,
-    /// Counts of events.
+    /// Event counters.
     pub counts: Counts,
     /// Simulated duration of all runs.
     pub lasted: u128,
-    /// Double ownership that a partition excused.
+    /// Split brain that was tolerated because of a partition.
     pub excused: Excused,
-    /// Times from the end of faults until every client was served, in thousandths of the bound; sorted.
+    /// Sorted recovery times, measured from the end of the faults until every client was served, in thousandths of the
+    /// bound.
     pub healed: Vec<u32>,
-    /// Longest such time.
+    /// The longest recovery time.
     pub slowest: At,
-    /// Broken promises by seed, in order.
+    /// Invariant violations, sorted by seed.
     pub violations: Vec<(u64, Violation)>,
 }
 
-/// Carries out all runs; calls `progress` now and then with the number of finished ones.
+/// Executes all runs, periodically calling `progress` with the number of completed runs.
 pub fn run_all(series: &Series, progress: impl Fn(u64) + Sync) -> Summary {
     let next = AtomicU64::new(0);
     let total = Mutex::new(Summary::default());

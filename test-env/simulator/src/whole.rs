@@ -1,4 +1,4 @@
-//! Checks that a cluster is whole: every slice is accepted by the host to which it belongs.
+//! Checks whether a cluster has converged, meaning that every slice is accepted by the host that should own it.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -10,11 +10,11 @@ use crate::mask::Mask;
 use crate::name::{index, name};
 use crate::world::{Host, World};
 
-/// Returns the slices that each host should accept, by the hosts whose agents run.
+/// Returns the slices that each host should accept, given which agents are running.
 fn wanted(world: &World) -> Rc<[Mask]> {
     let c = &world.cluster;
     let members = world.members(|_| true);
-    // All hosts must know that a host without weight serves as long as no other does.
+    // A host with zero weight serves as a last resort only if all hosts support that.
     let all_know = members.keys().filter_map(|host| index(host)).all(|h| !world.config.is_earlier_release(h));
     let members = members.into_iter().map(|(name, m)| {
         let weight = c.hosts[&name];
@@ -42,10 +42,10 @@ fn wanted(world: &World) -> Rc<[Mask]> {
     Rc::clone(&known.2)
 }
 
-/// Whether every slice is accepted by the host that the table names, and by no other, and all agree.
+/// Returns whether all hosts agree and every slice is accepted only by the owner in the slice table.
 pub fn is_whole(world: &World) -> bool {
     let owned = || wanted(world).iter().enumerate().all(|(h, wanted)| world.accepts(h) == *wanted);
-    // The hosts that return may serve no service, but some agent must run.
+    // The hosts that come back might not serve any service, but at least one agent must be running.
     world.hosts.iter().any(|h| h.node.is_some()) && world.hosts.iter().all(is_settled) && owned()
 }
 
@@ -53,7 +53,7 @@ fn is_settled(host: &Host) -> bool {
     host.node.as_ref().is_none_or(|node| node.state() == HostState::Serving && node.agreed())
 }
 
-/// Describes the hosts that accept too little or too much, with their own view of it.
+/// Describes the hosts that accept too few or too many slices, including their own view of their state.
 pub fn what_is_not_whole(world: &World) -> String {
     let wanted = wanted(world);
     let mut lines = Vec::new();

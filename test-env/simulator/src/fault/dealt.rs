@@ -1,6 +1,6 @@
-//! Plans of faults, derived from a seed.
+//! Generates fault plans from a seed.
 //!
-//! For the kinds of runs, see [`Kind`].
+//! See [`Kind`] for the kinds of runs.
 
 use super::{AdminCommand, Fault, Hosts, Incarnation, Planned, lasting};
 use crate::clock::{At, MS, nanos};
@@ -9,14 +9,14 @@ use crate::dice::Dice;
 use crate::files::ODD;
 use crate::network::Damage;
 
-/// Dice and rules by which a plan is made.
+/// Builds a fault plan from a random number generator and the run's parameters.
 struct Dealer {
     dice: Dice,
     config: Config,
     plan: Vec<Planned>,
 }
 
-/// Returns the plan of a run.
+/// Returns the fault plan for a run.
 pub fn plan(config: &Config) -> Vec<Planned> {
     let mut dice = Dice::new(config.seed, 2);
     let all: &[Family] = match config.kind {
@@ -128,7 +128,7 @@ impl Dealer {
         self.config.timing.lease.as_millis() as u64
     }
 
-    /// Returns a duration near the bounds of the protocol, where it could fail.
+    /// Returns a random duration close to the protocol's time limits, where bugs are most likely.
     fn while_ms(&mut self) -> u64 {
         let lease = self.lease_ms();
         match self.dice.roll(4) {
@@ -139,7 +139,7 @@ impl Dealer {
         }
     }
 
-    /// Returns the ends of the affected links: senders and receivers.
+    /// Picks the affected links, as a set of senders and a set of receivers.
     fn links(&mut self) -> (Hosts, Hosts) {
         let all = self.all();
         let one: Hosts = 1 << self.host();
@@ -166,7 +166,7 @@ impl Dealer {
             let at = at + ms * MS;
             self.add(at, Fault::Start { host, incarnation });
             if self.dice.chance(200) {
-                // The agent stops in the middle of its joining.
+                // Pause the agent while it is joining.
                 let at = at + self.dice.roll(nanos(self.config.timing.expiry()));
                 let ms = self.dice.between(1, self.lease_ms());
                 self.add(at, Fault::Pause { host, ms, kernel_goes_on: true });
@@ -192,7 +192,8 @@ impl Dealer {
             0 => {}
             1 => self.add(at, Fault::Cut { from: to, to: from, ms }),
             _ => {
-                // The way back is cut later and for another time, so that the two sides see different states.
+                // Cut the reverse direction later and for a different duration, so that the two sides see different
+                // states.
                 let at = at + self.dice.roll(nanos(self.config.timing.lease) * 5 / 4);
                 let ms = self.while_ms();
                 self.add(at, Fault::Cut { from: to, to: from, ms });
@@ -273,7 +274,8 @@ impl Dealer {
         }
     }
 
-    /// Plans a size limit for datagrams, from one that stops all to one that only stops reports of moving slices.
+    /// Plans a datagram size limit. The lowest limits block everything, and the highest block only reports about moving
+    /// slices.
     fn narrow(&mut self, at: At) {
         let (from, to) = self.links();
         let (bytes, ms) = (self.dice.between(450, 1000), self.while_ms());
@@ -286,7 +288,7 @@ impl Dealer {
         self.add(at, Fault::Port { host, into, out, ms });
     }
 
-    /// Returns one kind of damage, or none.
+    /// Returns a single random impairment, or no impairment.
     fn damage(&mut self) -> Damage {
         let lease = self.lease_ms();
         let none = Damage::default();
@@ -320,7 +322,7 @@ impl Dealer {
         }
     }
 
-    /// Plans a new definition on one host after another, on some late and on some never.
+    /// Plans a rolling configuration change. Some hosts receive it late, and some not at all.
     fn reload(&mut self, at: At) {
         let definition = self.dice.between(1, 3) as u8;
         let gap = self.dice.pick(&[1, 20, self.lease_ms()]) * MS;
@@ -334,7 +336,8 @@ impl Dealer {
         }
     }
 
-    /// Plans upgrades: one host after another leaves, in order or not, and returns with the next version.
+    /// Plans a rolling upgrade, in which one host after another stops, gracefully or not, and returns with the next
+    /// version.
     fn upgrade(&mut self, at: At) {
         let (gap, in_order) = (self.while_ms() * MS, self.dice.chance(700));
         let some = self.dice.between(1, self.config.hosts as u64) as usize;
@@ -348,7 +351,7 @@ impl Dealer {
         }
     }
 
-    /// Plans failing health checks in some runs, with dice of their own.
+    /// Adds health check failures to some runs, using a separate random stream.
     fn illnesses(&mut self) {
         let mut dice = Dice::new(self.config.seed, 8);
         if dice.chance(600) {
@@ -365,8 +368,8 @@ impl Dealer {
         std::mem::swap(&mut self.dice, &mut dice);
     }
 
-    /// Plans more faults that probes reveal in some runs, with dice of their own. In runs with one faulty host no other fault
-    /// happens then, so that its cost can be judged.
+    /// Adds faults that only probes can detect to some runs, using a separate random stream. In runs with a single
+    /// faulty host this replaces all other faults, so that its impact can be checked.
     fn blindness(&mut self) {
         let mut dice = Dice::new(self.config.seed, 9);
         if self.config.kind == Kind::Operator || dice.chance(850) {
@@ -382,7 +385,7 @@ impl Dealer {
         let fault = match self.dice.roll(4) {
             0 => Fault::Unreached { host, ms, by_nobody: false },
             1 => Fault::HalfDeaf { host, ms },
-            // Only a router can tell a host that its answers vanish.
+            // Without a router, a host cannot detect that its replies are being lost.
             2 if self.config.router == Router::Plain => Fault::AnswersVanish { host, ms: ms * 2 },
             _ => Fault::Muffled { host, ms },
         };
@@ -390,7 +393,7 @@ impl Dealer {
         std::mem::swap(&mut self.dice, &mut dice);
     }
 
-    /// Plans machines outside the cluster in every second run, with dice of their own.
+    /// Adds machines outside the cluster to every second run, using a separate random stream.
     fn outsiders(&mut self) {
         let mut dice = Dice::new(self.config.seed, 11);
         let from = self.config.quiet_ms();
@@ -410,7 +413,7 @@ impl Dealer {
         }
     }
 
-    /// Plans a file for some hosts, with a reload or without.
+    /// Plans a config file change on some hosts, with or without a reload.
     fn files(&mut self, at: At) {
         let (definition, gets_it) = (self.dice.roll(ODD.into()) as u8, self.dice.pick(&[300, 700, 1000]));
         let (gap, reloads) = (self.dice.pick(&[1, 20, self.lease_ms()]) * MS, self.dice.chance(700));
@@ -434,7 +437,8 @@ impl Dealer {
         self.add(at, Fault::Apply { host, definition });
     }
 
-    /// Plans a stop or a death of one agent or of all, and mostly their return: in the same boot, or in the next one.
+    /// Plans a stop or crash of one or all agents, usually followed by a restart either in the same boot or after a
+    /// reboot.
     fn stop_and_start(&mut self, at: At) {
         let (one, all, in_order) = (self.host(), self.dice.chance(300), self.dice.chance(600));
         for host in (0..self.config.hosts).filter(|host| all || *host == one) {
@@ -453,7 +457,7 @@ impl Dealer {
         self.add(at, Fault::RouterDown { ms });
     }
 
-    /// Plans a power cut of all hosts, which boot in any order with whatever files they have.
+    /// Plans a power failure on all hosts, which then boot in any order with whatever config files they have.
     fn power_cut(&mut self, at: At) {
         for host in 0..self.config.hosts {
             self.add(at, Fault::PowerCut { host });

@@ -1,4 +1,5 @@
-//! Plans for runs of [`Kind::Lasting`](crate::config::Kind::Lasting), in which liveness is checked while the faults persist.
+//! Fault plans for [`Kind::Lasting`](crate::config::Kind::Lasting) runs, in which liveness is checked while the faults
+//! persist.
 
 use super::{Fault, Incarnation, Planned};
 use crate::clock::MS;
@@ -6,10 +7,10 @@ use crate::config::Config;
 use crate::dice::Dice;
 use crate::network::Damage;
 
-/// Duration of a fault that only the end of the run heals, in milliseconds.
+/// Duration of a fault that lasts until the end of the run, in milliseconds.
 const FOREVER: u64 = 3_600_000;
 
-/// Returns the plan: one to three faults, often at the same moment, or a cold boot.
+/// Returns a plan with either a cold boot or one to three faults, which are often simultaneous.
 pub(super) fn plan(config: &Config) -> Vec<Planned> {
     let mut dice = Dice::new(config.seed, 16);
     let (from, lease) = (config.quiet_ms(), config.timing.lease.as_millis() as u64);

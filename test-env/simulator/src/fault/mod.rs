@@ -1,4 +1,4 @@
-//! Faults and their times: a list derived from a seed, so that a part of it can be run alone.
+//! Faults and their schedule. A plan is a plain list derived from a seed, so any subset of it can be run on its own.
 
 mod dealt;
 mod lasting;
@@ -9,82 +9,90 @@ pub use self::dealt::plan;
 use crate::clock::{At, MS};
 use crate::network::Damage;
 
-/// Set of hosts: bit `i` is host `i`.
+/// A set of hosts, in which bit `i` represents host `i`.
 pub type Hosts = u64;
 
-/// Fault, or action of an operator. `host` is the affected host, `from` and `to` are senders and receivers, `ms` is the duration in
-/// milliseconds; parts are in thousandths.
+/// A fault or an operator action.
+///
+/// `host` is the affected host, `from` and `to` are the senders and receivers, and `ms` is the duration in
+/// milliseconds. Rates are given in thousandths.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are explained together")]
 pub enum Fault {
-    /// The agent dies; its kernel goes on by itself.
+    /// The agent crashes, while its kernel keeps running.
     Kill { host: usize },
-    /// The agent is started where none runs.
+    /// An agent is started on a host that has none running.
     Start { host: usize, incarnation: Incarnation },
-    /// The agent is told to leave in order.
+    /// The agent is asked to leave gracefully.
     Leave { host: usize },
-    /// An operator gives a command for a host: there, or, in an admin's run, often on the next host.
+    /// An operator issues a command for a host. It is issued on that host or, in an admin run, often on the next one.
     Command { host: usize, command: AdminCommand },
-    /// The health check of a service, by its index, fails.
+    /// The health check fails for the service with the given index.
     Ill { host: usize, service: usize, ms: u64 },
-    /// The agent does not run, as by SIGSTOP or a busy machine. The kernel may go on with its requests.
+    /// The agent is not scheduled, as with SIGSTOP or on an overloaded machine. The kernel may continue to process its
+    /// requests.
     Pause { host: usize, ms: u64, kernel_goes_on: bool },
     /// All packets from some hosts to others are lost.
     Cut { from: Hosts, to: Hosts, ms: u64 },
-    /// The network loses and doubles packets from now on, and delays one in ten by up to `slow_ms`.
+    /// From now on, the network loses and duplicates packets, and delays one in ten by up to `slow_ms`.
     Weather { loss: u64, doubles: u64, slow_ms: u64 },
-    /// A kernel takes up to `slow_ms` for a change from now on, and refuses a part of them.
+    /// From now on, a kernel takes up to `slow_ms` to apply a change and rejects some changes.
     Kernel { host: usize, slow_ms: u64, refuses: u64 },
-    /// A kernel carries out no changes.
+    /// A kernel stops applying changes.
     KernelStuck { host: usize, ms: u64 },
-    /// The service device loses its carrier; gossip may run over it too.
+    /// The service interface loses its carrier. This also affects gossip if it uses the same interface.
     Unplug { host: usize, ms: u64, gossip_too: bool },
-    /// A host receives nothing: no datagram, no frame of a client.
+    /// A host receives neither datagrams nor client frames.
     Deaf { host: usize, ms: u64 },
-    /// No datagram or frame leaves a host; it still receives.
+    /// A host cannot send datagrams or frames, but still receives them.
     Mute { host: usize, ms: u64 },
-    /// Clients' frames do not arrive at a host; gossip does. `by_nobody`: nor do the other hosts' frames, and gossip runs elsewhere.
+    /// Client frames do not reach a host, but gossip does. With `by_nobody`, the other hosts' frames do not reach it
+    /// either, and gossip uses a different network.
     Unreached { host: usize, ms: u64, by_nobody: bool },
-    /// Clients' frames of IPv6 do not arrive at a host.
+    /// IPv6 client frames do not reach a host.
     HalfDeaf { host: usize, ms: u64 },
-    /// A host's delivery probes reach no other host, and all else does: the host must not lose anything.
+    /// A host's delivery probes do not reach any other host, but all its other traffic does. This must not disrupt the
+    /// host.
     Muffled { host: usize, ms: u64 },
-    /// A host's answers to clients vanish, with all its other frames. Its datagrams arrive, and it receives everything.
+    /// A host's replies to clients are lost, along with all its other frames. Its datagrams still arrive, and it
+    /// receives everything.
     AnswersVanish { host: usize, ms: u64 },
-    /// A kernel accepts no renewal of its lease, but every other change.
+    /// A kernel rejects lease renewals but accepts all other changes.
     NoRenewals { host: usize, ms: u64 },
-    /// Single links lose packets, and delay all by `late_ms`.
+    /// Individual links lose some packets and delay the rest by `late_ms`.
     Link { from: Hosts, to: Hosts, loss: u64, late_ms: u64, ms: u64 },
-    /// Messages of more than `bytes` are lost.
+    /// Messages larger than `bytes` are lost.
     Narrow { from: Hosts, to: Hosts, bytes: u64, ms: u64 },
-    /// A host's port damages the packets that come, and those that leave, each in its own way.
+    /// A host's switch port impairs inbound and outbound packets independently.
     Port { host: usize, into: Damage, out: Damage, ms: u64 },
-    /// Old reports `of` a host arrive once more at another one, in the old order.
+    /// Old reports from host `of` are delivered to host `to` again, in their original order.
     Replay { of: usize, to: usize, ms: u64 },
-    /// A host's wall clock jumps ahead: its kernel is silent until its agent has set another end of the lease.
+    /// A host's wall clock jumps forward. Its kernel accepts no traffic until the agent sets a new lease expiry time.
     ///
-    /// A jump back is no fault of its own. The core reads no wall clock, and the kernel holds the end of a lease also as a
-    /// timeout, which needs no clock.
+    /// A backward jump is not modelled as a separate fault. The core does not read the wall clock, and the kernel also
+    /// stores the lease as a timeout, which does not depend on the clock.
     WallClock { host: usize },
-    /// An agent cannot write its checkpoint. The former one is `removed`, or stays.
+    /// An agent cannot write its checkpoint. The previous checkpoint is deleted if `removed` is set, and kept
+    /// otherwise.
     NoCheckpoint { host: usize, ms: u64, removed: bool },
-    /// A definition ([`crate::files`]) is put in place on a host.
+    /// A config file (see [`crate::files`]) is installed on a host.
     Edit { host: usize, definition: u8 },
-    /// The same, with `onemac reload`.
+    /// A config file is installed on a host, followed by `onemac reload`.
     Stage { host: usize, definition: u8 },
-    /// `onemac apply` of a definition.
+    /// A config file is distributed with `onemac apply`.
     Apply { host: usize, definition: u8 },
-    /// The agent ends if it runs, and one that speaks the next version of the protocol starts.
+    /// The agent is terminated if it is running, and an agent with the next protocol version is started.
     Upgrade { host: usize },
-    /// The agent replaces itself and continues its incarnation, as soon as nothing moves.
+    /// As soon as no slices are moving, the agent replaces itself and resumes its incarnation.
     Restart { host: usize },
-    /// A cluster of another name runs on the service wire from now on. Its host has the name of one of ours, and perhaps our secret.
+    /// From now on, a cluster with a different name runs on the service network. Its host has the same name as one of
+    /// ours and may share our secret.
     Stranger { named: usize, has_secret: bool },
-    /// A machine outside the cluster answers for the shared address.
+    /// A machine outside the cluster replies to address resolution requests for the VIP.
     ForeignOwner { ms: u64 },
     /// The router reboots. On a network without one, the only known neighbour is unplugged.
     RouterDown { ms: u64 },
-    /// A host loses power: only its config, its secret and the config's generation remain.
+    /// A host loses power. Only its config, its secret and the config's generation survive.
     PowerCut { host: usize },
     /// A host's secret file is replaced by an old one, which its next agent reads.
     OldSecret { host: usize },
@@ -96,16 +104,16 @@ impl Fault {
         format!("{self:?}").split(' ').next().unwrap_or_default().into()
     }
 
-    /// Returns the hosts that could each be blamed alone for the fault; none if no single one can.
+    /// Returns the hosts that could each be the sole cause of the fault. The set is empty if no single host can be.
     pub fn culprits(&self, all: Hosts) -> Hosts {
         let one = |hosts: Hosts| if hosts.count_ones() == 1 { hosts } else { 0 };
         match *self {
             Fault::Weather { .. } | Fault::RouterDown { .. } | Fault::OldSecret { .. } => 0,
             Fault::Stranger { .. } | Fault::ForeignOwner { .. } => all,
             Fault::Cut { from, to, .. } | Fault::Link { from, to, .. } | Fault::Narrow { from, to, .. } => {
-                // If only some hosts receive its messages, the others do not agree on who lives. And a host that receives its
-                // clients' packets but no other host's cannot know that the others live and hear it: it serves all slices, and
-                // they may not.
+                // If only some hosts receive a host's messages, the others disagree about which hosts are up.
+                // Conversely, a host that receives client packets but nothing from its peers cannot know that they are
+                // up and can hear it. It then serves all slices, so they must not.
                 if from | to == all { one(from) } else { 0 }
             }
             Fault::Replay { of, .. } => 1 << of,
@@ -137,7 +145,7 @@ impl Fault {
         }
     }
 
-    /// Whether the fault may keep two hosts from hearing each other.
+    /// Returns whether the fault may prevent two hosts from hearing each other.
     pub fn can_part(&self) -> bool {
         matches!(
             self,
@@ -151,7 +159,8 @@ impl Fault {
         )
     }
 
-    /// Whether this is an operator's action on a healthy cluster, or an outsider's, which must cost no host anything.
+    /// Returns whether this is an action by an operator on a healthy cluster or by a machine outside it. Such actions
+    /// must not disrupt any host.
     pub fn is_order(&self) -> bool {
         matches!(
             self,
@@ -166,7 +175,7 @@ impl Fault {
         )
     }
 
-    /// Returns the fault's duration in milliseconds, if it ends by itself.
+    /// Returns the fault's duration in milliseconds, or 0 if it does not end by itself.
     pub fn lasts_ms(&self) -> u64 {
         match *self {
             Fault::Ill { ms, .. }
@@ -193,31 +202,32 @@ impl Fault {
     }
 }
 
-/// Command of an operator to a host.
+/// A command that an operator issues for a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AdminCommand {
-    /// Take no slices.
+    /// Release all slices.
     Drain,
     /// Take the host's share again.
     Resume,
-    /// Take a share of this weight.
+    /// Set the host's weight.
     Weight(u8),
 }
 
 /// Incarnation and state with which an agent starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Incarnation {
-    /// A greater incarnation than ever before.
+    /// A higher incarnation than any before.
     Later,
-    /// A smaller one than before: the clock went back.
+    /// A lower incarnation than before, because the clock was set back.
     Earlier,
-    /// The run directory of the last agent: its checkpoint, or the next greater incarnation if that is of no use.
+    /// The previous agent's run directory is kept. The agent resumes from its checkpoint, or uses the next higher
+    /// incarnation if the checkpoint is unusable.
     Same,
-    /// A greater incarnation, and another cluster definition.
+    /// A higher incarnation and a different cluster configuration.
     OtherDefinition,
 }
 
-/// Fault with its time.
+/// A fault and the time at which it is scheduled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Planned {
     /// Time of the fault.
@@ -226,7 +236,7 @@ pub struct Planned {
     pub fault: Fault,
 }
 
-/// As a story's plan has it, so that a run that breaks a promise can become a test.
+/// Formats the fault in the syntax used by scenario tests, so that a failing run can be turned into a test.
 impl fmt::Display for Planned {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "at({}, Fault::{:?}),", self.at / MS, self.fault)

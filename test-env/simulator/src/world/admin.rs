@@ -1,4 +1,4 @@
-//! An operator at the hosts: commands and definition files, by the shipped code.
+//! Simulates an operator who issues commands and changes config files, using the production code.
 
 use onemac_config::Definition;
 use onemac_decisions::agent::{Agent, Asker};
@@ -18,7 +18,7 @@ impl World {
         self.files.entry(number).or_insert_with(|| files::file(&self.config, number)).clone()
     }
 
-    /// Gives a command for a host. An agent that is stopped does not get it.
+    /// Issues a command for a host. A paused agent does not receive it.
     pub(super) fn command(&mut self, host: usize, command: AdminCommand) {
         let is_remote = self.config.kind == Kind::Admin && self.dice.chance(500);
         let at = (host + usize::from(is_remote)) % self.hosts.len();
@@ -32,7 +32,7 @@ impl World {
         }
     }
 
-    /// Puts a file in place, and has it read.
+    /// Installs a config file and reloads it.
     pub(super) fn stage(&mut self, host: usize, number: u8, meant: bool) {
         if !self.hosts[host].restarting {
             self.hosts[host].file = number;
@@ -41,7 +41,7 @@ impl World {
         }
     }
 
-    /// Lets an agent that runs read a definition, as `onemac reload` does.
+    /// Makes a running agent load a configuration, as `onemac reload` does.
     pub fn reload(&mut self, host: usize, definition: &Definition, meant: bool) {
         let h = &mut self.hosts[host];
         let now = h.clock.read(self.now);
@@ -52,7 +52,8 @@ impl World {
         self.follow_up(host);
     }
 
-    /// Sends a file to all hosts that one host hears. Unlike `onemac apply` it takes nothing back where one refuses.
+    /// Sends a config file to all hosts that one host can hear. Unlike `onemac apply`, this does not roll back if a
+    /// host rejects it.
     pub(super) fn apply(&mut self, host: usize, number: u8) {
         let command = Shipped::Apply { definition: self.file(number).definition.to_yaml(), force: false };
         for to in 0..self.hosts.len() {
@@ -60,7 +61,7 @@ impl World {
         }
     }
 
-    /// Writes the file that an agent has admitted, and has it read.
+    /// Writes a config file that an agent has accepted, and reloads it.
     pub(super) fn edit(&mut self, host: usize, asker: Asker, edit: &Edit) {
         let is_it = |(_, file): &(&u8, &Named)| *edit == Edit::Replace(file.definition.to_yaml());
         let (number, file) = self.files.iter().find(is_it).expect("the admin applies only the run's files");
@@ -72,7 +73,7 @@ impl World {
         }
     }
 
-    /// Notes the hosts that an agent's socket does not know.
+    /// Records which hosts are unknown to an agent's socket.
     pub(super) fn follow_peers(&mut self, host: usize) {
         let peers =
             self.hosts[host].node.as_ref().map(|agent: &Agent| agent.definitions.peers()).unwrap_or_default();
@@ -81,13 +82,13 @@ impl World {
         self.hosts[host].unknown = (0..all).filter(is_unknown).collect();
     }
 
-    /// Returns the number of the newest file on any host that has all hosts.
+    /// Returns the number of the newest installed config file that lists all hosts.
     pub(super) fn newest_file(&self) -> u8 {
         let files = self.hosts.iter().map(|h| h.file);
         files.filter(|number| !(FEWER_HOSTS..=ODD).contains(number)).max().unwrap_or_default()
     }
 
-    /// Makes that file the one that all should have.
+    /// Makes the newest complete config file the one that all hosts are expected to have.
     pub fn settle_definition(&mut self) {
         let file = self.file(self.newest_file());
         self.cluster = for_core::cluster(&file.definition, file.whole);

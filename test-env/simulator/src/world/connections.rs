@@ -1,4 +1,4 @@
-//! Clients, which open connections to the hosts that serve them, and close them at any time.
+//! Simulates clients, which open connections to the hosts that serve them and close them at any time.
 
 use onemac_core::node::{ConntrackScan, Input};
 use onemac_core::report::Claims;
@@ -8,7 +8,7 @@ use crate::config::CONNECTIONS_END;
 use crate::mask::Mask;
 
 impl World {
-    /// Ends the connections of a host whose lease has run out: others may answer for them by now.
+    /// Drops the connections of a host whose lease has expired, because other hosts may have responded to them by now.
     pub(super) fn connections_die(&mut self, host: usize) {
         let h = &mut self.hosts[host];
         if !h.kernel.is_open(h.clock.read(self.now)) {
@@ -16,17 +16,18 @@ impl World {
         }
     }
 
-    /// Begins and ends connections, and lets agents scan conntrack.
+    /// Opens and closes connections, and lets agents scan conntrack.
     pub(super) fn connections_come_and_go(&mut self) {
         let serves = self.serves();
         for (host, served) in serves.iter().enumerate() {
             self.connections_die(host);
-            // A leaving host waits for the last connection; for ever where connections never end.
+            // A leaving host waits for its last connection to close, which takes forever in runs where connections
+            // never close.
             let leaves = self.hosts[host].is_leaving() && self.config.connections_end > 0;
             let least = if leaves { CONNECTIONS_END } else { 0 };
             let gone = self.dice.chance(self.config.connections_end.max(least));
             let kernel = &mut self.hosts[host].kernel;
-            // Connections of slices that are neither accepted nor moving are refused, and do not come back.
+            // Connections in slices that are neither accepted nor moving are refused and permanently lost.
             let reached = kernel.holds.accepted.or(&kernel.holds.connections).or(&kernel.holds.incoming);
             let cut = kernel.alive.minus(&reached);
             if !cut.is_empty() {

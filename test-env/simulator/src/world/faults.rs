@@ -1,4 +1,4 @@
-//! The beginning and the end of faults.
+//! Injects and heals faults.
 
 use onemac_core::node::{Input, Node};
 
@@ -9,7 +9,7 @@ use crate::name::name;
 use crate::network::Damage;
 
 impl World {
-    /// Lets a fault happen now, outside the plan.
+    /// Injects a fault immediately, in addition to the plan.
     pub fn befall(&mut self, fault: Fault) {
         self.plan.push(Planned { at: self.now, fault });
         self.fault(self.plan.len() - 1);
@@ -66,7 +66,7 @@ impl World {
         }
     }
 
-    /// Ends a fault with a limited duration.
+    /// Ends a fault that has a limited duration.
     pub(super) fn mend(&mut self, i: usize) {
         self.show(|observer, world| observer.stirs(world));
         let fault = self.plan[i].fault.clone();
@@ -74,7 +74,7 @@ impl World {
         self.tell(|| format!("the end of: {fault:?}"));
     }
 
-    /// Begins or ends a fault that lasts.
+    /// Activates or deactivates an ongoing fault.
     fn turn(&mut self, fault: &Fault, begins: bool) {
         let count = |faults: &mut u32| *faults = if begins { *faults + 1 } else { *faults - 1 };
         let none = Damage::default();
@@ -112,7 +112,7 @@ impl World {
         }
     }
 
-    /// Gives an agent an operator's command; a stopped one does not get it.
+    /// Passes an operator command to an agent. A paused agent does not receive it.
     fn operator(&mut self, host: usize, input: Input) {
         if self.hosts[host].awake(self.now) {
             self.feed(host, input);
@@ -123,7 +123,7 @@ impl World {
         (0..self.config.services.len()).for_each(|service| self.tell_health(host, service));
     }
 
-    /// Tells the agent of a host the result of the health check, if it has changed.
+    /// Passes the health check result to a host's agent if it has changed.
     fn tell_health(&mut self, host: usize, service: usize) {
         let ill = self.hosts[host].ill[service] > 0;
         let service = self.config.services[service].name.clone();
@@ -168,7 +168,7 @@ impl World {
         }
     }
 
-    /// Ends the agent, and starts one of the next version.
+    /// Terminates the agent and starts one with the next protocol version.
     fn upgrade(&mut self, host: usize) {
         self.agent_dies(host);
         self.hosts[host].checkpoint = None;
@@ -176,19 +176,20 @@ impl World {
         self.start(host, Incarnation::Later);
     }
 
-    /// Ends all faults: links, kernels, pauses. Agents with another definition get the right one, those about to leave are ended,
-    /// and those that do not run are started if `start` says so.
+    /// Heals all link faults, kernel faults and pauses. Agents with a different configuration are given the correct
+    /// one, agents that are leaving are terminated, and agents that are not running are started if `start` returns
+    /// `true`.
     pub fn heal(&mut self, start: impl Fn(usize) -> bool) {
         self.tell(|| "everything heals".into());
         self.show(|observer, world| observer.stirs(world));
         self.counts.judged += u64::from(self.observer.heals());
-        // A host that is left alone may take silence for deafness, until clients' frames come.
+        // A host that is left alone may mistake the silence for isolation until client frames arrive.
         self.config.frames_every_ms = 100;
         self.network.mend();
-        // A stranger stays: it must not matter.
+        // A foreign cluster keeps running, because it must have no effect.
         (self.foreign_owners, self.router.down) = (0, 0);
         self.plan.clear();
-        // A datagram that is still on its way after two heartbeats belongs to the faults.
+        // A datagram that would arrive more than two heartbeats from now is treated as part of the faults and dropped.
         let late = self.now + 2 * self.config.timing.heartbeat.as_nanos() as u64;
         self.queue.retain(|q| match q.0.event {
             Event::Fault(_) | Event::Mend(_) | Event::Restart { .. } | Event::Client => false,
@@ -231,7 +232,7 @@ impl World {
         self.tell_healths(host);
     }
 
-    /// Does the work of an operator who restores the normal state of a host.
+    /// Restores a host to its normal state, as an operator would.
     fn put_right(&mut self, host: usize, definition: u8, version: u8) {
         let weight = self.cluster.hosts[&name(host)];
         self.hosts[host].file = definition;
