@@ -1,4 +1,4 @@
-//! The command line from outside: exit codes, messages, and commands that need neither root nor an agent.
+//! Black-box tests of the CLI, covering exit codes, messages, and commands that need neither root nor a running agent.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 
 use std::fs;
@@ -11,7 +11,7 @@ use serde_json::Value;
 
 const SECRET: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 
-/// A directory with a definition and its secret, gone when dropped.
+/// A temporary directory with a config file and its secret. It is deleted when dropped.
 struct Dir(tempfile::TempDir);
 
 impl Dir {
@@ -62,12 +62,12 @@ fn json(args: &[&str]) -> Value {
 }
 
 #[test]
-fn check_accepts_a_good_definition_and_names_every_error_of_a_bad_one() {
+fn check_accepts_valid_config_and_reports_all_errors() {
     let dir = Dir::new();
     assert!(good(&["check", &dir.file("cluster.yaml")]).contains("cluster t, 4 hosts"));
     let wrong = dir.write("bad.yaml", &definition().replace("cluster: t", "cluster: T!\nslises: 7"), 0o644);
     let message = bad(2, &["check", &wrong]);
-    // Each line begins with the place, as editors read it.
+    // Each line starts with the location, in the format that editors parse.
     for place in ["1:10: ", "2:1: "] {
         assert!(message.lines().any(|line| line.starts_with(&format!("{wrong}:{place}"))), "{message}");
     }
@@ -75,9 +75,9 @@ fn check_accepts_a_good_definition_and_names_every_error_of_a_bad_one() {
     assert!(bad(2, &["check", &dir.file("none.yaml")]).contains("none.yaml"));
 }
 
-/// design.md shows every key in one example.
+/// Checks the example from design.md, which uses every config key.
 #[test]
-fn the_contract_s_example_is_a_good_definition() {
+fn example_with_every_key_is_valid() {
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("config/tests/contract.yaml");
     let out = onemac(&["check", example.to_str().unwrap()]);
     let notes = String::from_utf8_lossy(&out.stderr);
@@ -85,7 +85,7 @@ fn the_contract_s_example_is_a_good_definition() {
 }
 
 #[test]
-fn a_definition_may_be_utf16_and_what_is_no_text_has_a_place() {
+fn check_accepts_utf16_and_locates_invalid_bytes() {
     let dir = Dir::new();
     let file = dir.file("cluster.yaml");
     let utf16 =
@@ -97,7 +97,7 @@ fn a_definition_may_be_utf16_and_what_is_no_text_has_a_place() {
 }
 
 #[test]
-fn a_full_disk_is_a_failure_and_not_a_crash() {
+fn full_disk_fails_without_panicking() {
     let dir = Dir::new();
     let file = dir.file("cluster.yaml");
     for args in
@@ -111,7 +111,7 @@ fn a_full_disk_is_a_failure_and_not_a_crash() {
 }
 
 #[test]
-fn a_real_servers_part_can_be_read_anywhere() {
+fn realserver_plan_works_on_any_machine() {
     let dir = Dir::new();
     let backends = "{ method: direct, servers: [{ address: local }, { address: 192.0.2.21 }] }";
     let services = format!("services: [{{ name: mail, ports: [25], backends: {backends} }}]\nhosts:");
@@ -124,7 +124,7 @@ fn a_real_servers_part_can_be_read_anywhere() {
 }
 
 #[test]
-fn what_is_still_to_come_is_refused_by_name() {
+fn unsupported_setting_is_rejected_by_name() {
     let dir = Dir::new();
     let file = dir.write(
         "m.yaml",
@@ -138,7 +138,7 @@ fn what_is_still_to_come_is_refused_by_name() {
 }
 
 #[test]
-fn plans_of_all_hosts_share_out_every_slice_once() {
+fn plans_assign_every_slice_exactly_once() {
     let dir = Dir::new();
     let file = dir.file("cluster.yaml");
     for alive in ["ns1,ns2,ns3,ns4", "ns1,ns3,ns4", "ns3"] {
@@ -183,7 +183,7 @@ fn owner_agrees_with_the_plan() {
 }
 
 #[test]
-fn a_plan_needs_no_secret_and_says_so() {
+fn plan_warns_but_succeeds_without_secret() {
     let dir = Dir::new();
     fs::remove_file(dir.file("secret.key")).unwrap();
     let out = onemac(&["plan", &dir.file("cluster.yaml"), "--host", "ns1"]);
@@ -193,7 +193,7 @@ fn a_plan_needs_no_secret_and_says_so() {
 }
 
 #[test]
-fn a_secret_that_others_can_read_is_refused() {
+fn rejects_secret_readable_by_others() {
     let dir = Dir::new();
     dir.write("secret.key", SECRET, 0o640);
     let message = bad(2, &["run", "--config", &dir.file("cluster.yaml"), "--host", "ns1"]);
@@ -206,7 +206,7 @@ fn a_secret_that_others_can_read_is_refused() {
 }
 
 #[test]
-fn keygen_writes_a_private_file_and_never_over_another() {
+fn keygen_writes_private_file_and_never_overwrites() {
     let dir = Dir::new();
     let printed = good(&["keygen"]);
     assert_eq!(printed.trim().len(), 64);
@@ -217,7 +217,7 @@ fn keygen_writes_a_private_file_and_never_over_another() {
     let before = fs::read(&file).unwrap();
     assert!(bad(1, &["keygen", &file]).contains("not overwritten"));
     assert_eq!(fs::read(&file).unwrap(), before);
-    // The commands that change a secret.
+    // Test the secret rotation commands.
     let one = fs::read_to_string(&file).unwrap();
     assert!(bad(1, &["keygen", "--drop", &file]).contains("one secret"));
     assert!(good(&["keygen", "--add", &file]).contains("onemac reload"));
@@ -233,7 +233,7 @@ fn keygen_writes_a_private_file_and_never_over_another() {
 }
 
 #[test]
-fn without_an_agent_the_questions_fail_with_three() {
+fn queries_exit_with_code_3_without_agent() {
     let dir = Dir::new();
     let run_dir = dir.0.path().display().to_string();
     for question in
@@ -244,9 +244,9 @@ fn without_an_agent_the_questions_fail_with_three() {
     }
 }
 
-/// At a restart the agent executes its program again, possibly just after a command has connected.
+/// An agent re-executes its binary on restart, which can happen just after a command has connected.
 #[test]
-fn an_agent_that_hangs_up_ends_no_command_without_a_word() {
+fn reports_error_when_agent_closes_connection() {
     let dir = Dir::new();
     let socket = UnixListener::bind(dir.file("control.sock")).unwrap();
     std::thread::spawn(move || socket.incoming().for_each(drop));
@@ -279,7 +279,7 @@ fn schema_describes_the_config_keys() {
 }
 
 #[test]
-fn wrong_usage_is_two() {
+fn invalid_usage_exits_with_code_2() {
     for args in [&["sttus"][..], &["plan"], &["owner", "192.0.2.1", "--alive", "ns1"], &[]] {
         bad(2, args);
     }
@@ -288,7 +288,7 @@ fn wrong_usage_is_two() {
 }
 
 #[test]
-fn an_imported_definition_checks_and_what_is_lost_is_told() {
+fn import_produces_valid_config_and_reports_omissions() {
     let dir = Dir::new();
     let table = "-A -t 192.0.2.80:80 -s rr\n-a -t 192.0.2.80:80 -r 10.0.0.1:80 -g -w 1\n";
     let whole = dir.write("whole.rules", table, 0o644);
@@ -302,7 +302,7 @@ fn an_imported_definition_checks_and_what_is_lost_is_told() {
     assert!(bad(2, &["import", "ipvsadm", &dir.file("none")]).contains("none"));
 }
 
-/// Returns the completions of these words, the last of which is being typed.
+/// Returns the shell completions for these words, where the last word is the one being typed.
 fn complete(words: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_onemac"));
     command.env("ONEMAC_COMPLETE", "bash").env("_CLAP_IFS", "\n").args(["--", "onemac"]).args(words);
@@ -323,7 +323,7 @@ fn completions_offer_hosts_and_services() {
 }
 
 #[test]
-fn help_manual_and_completions_know_every_command() {
+fn help_manual_and_completions_cover_every_command() {
     let help = good(&["--help"]);
     let manual = good(&["man"]);
     let offered = complete(&[""]);
@@ -356,10 +356,10 @@ fn help_manual_and_completions_know_every_command() {
 }
 
 #[test]
-fn every_example_plans_for_every_host_or_is_refused_by_name() {
+fn examples_can_be_planned_unless_unsupported() {
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
     let yaml = |dir: &Path| -> Vec<PathBuf> {
-        // The folder may be missing, if it has no examples left.
+        // The directory may not exist if it has no examples left.
         let entries = fs::read_dir(dir).into_iter().flatten().map(|e| e.unwrap().path());
         entries.filter(|p| p.extension().is_some_and(|e| e == "yaml")).collect()
     };

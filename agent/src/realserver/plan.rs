@@ -1,4 +1,4 @@
-//! The set-up of a real server, as data and as commands.
+//! Describes a real server's setup as data, which can also be printed as shell commands.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,38 +14,40 @@ use crate::config::setup;
 use crate::kernel::host_prefix;
 use crate::util::error::Result;
 
-/// The routing table for answers that must pass the director, and the priority of the rules that lead there: before the
-/// main table's 32766.
+/// The routing table for replies that must pass through the director. The same number is the priority of the rules that
+/// select it, which puts them before the main table's rule at 32766.
 pub const TABLE: u32 = 7946;
 
 /// Everything that one service needs on one real server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// Summary for the operator.
+    /// A summary for the operator.
     pub about: String,
-    /// Ends of tunnels, made first because their devices have settings; then come the settings, then the other steps.
+    /// Tunnel endpoints. They are created first because some sysctls apply to their interfaces. The sysctls are set
+    /// next, followed by the other steps.
     pub tunnels: Vec<Step>,
     pub settings: Vec<Sysctl>,
     pub steps: Vec<Step>,
 }
 
-/// One step, which can be made and taken back.
+/// A single setup step that can be applied and reverted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Step {
-    /// The end of tunnels to an address of this machine.
+    /// A tunnel endpoint on one of this machine's addresses.
     Tunnel { name: String, kind: Kind, local: IpAddr },
-    /// A shared address, on the loopback device or on the tunnel's end.
+    /// A VIP on the loopback or tunnel interface.
     Address { address: IpAddr, device: String },
-    /// The way back in [`TABLE`].
+    /// The default route for replies in [`TABLE`].
     Gateway(IpAddr),
-    /// The network of that gateway in the same table: a director that checks the server is there, and gets the answer itself.
+    /// A route to the gateway's subnet in the same table, so that replies to a director's health checks go directly to
+    /// that director.
     Network { of: IpAddr },
-    /// Rule that leads answers of a service to [`TABLE`].
+    /// A routing rule that sends a service's replies to [`TABLE`].
     Answers { from: IpAddr, protocol: Transport, first: u16, last: u16 },
 }
 
-/// Device on which a server has the shared addresses without announcing them.
+/// The interface on which a real server holds the VIPs without advertising them.
 pub const LOOPBACK: &str = "lo";
 
 impl Step {
@@ -54,7 +56,7 @@ impl Step {
     }
 }
 
-/// The kinds of tunnel devices, by their names in `ip link`.
+/// Tunnel interface types, named as in `ip link`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
@@ -62,11 +64,11 @@ pub enum Kind {
     Ipip,
     /// IPv6 in IPv4.
     Sit,
-    /// Both in IPv6.
+    /// IPv4 or IPv6 in IPv6.
     Ip6tnl,
-    /// Both in GRE, over IPv4.
+    /// IPv4 or IPv6 in GRE over IPv4.
     Gre,
-    /// Both in GRE, over IPv6.
+    /// IPv4 or IPv6 in GRE over IPv6.
     Ip6gre,
 }
 
@@ -77,8 +79,8 @@ pub enum Transport {
     Udp,
 }
 
-/// The plan for the machine with these addresses on these devices. `named` is the real server that the operator names
-/// instead.
+/// Builds the plan for a machine with the addresses and interfaces in `own`. If the operator selected a real server
+/// with `named`, builds the plan for that server instead.
 pub fn plan(
     definition: &Definition,
     service: &str,
@@ -111,7 +113,7 @@ pub fn plan(
             all.collect::<Vec<_>>().join(", ")
         ));
     }
-    // Services share the ends of their tunnels.
+    // Tunnel endpoints are shared between services.
     let tunnelled = definition.services.iter().filter_map(|service| service.backends.as_ref());
     let tunnelled = tunnelled.filter(|backends| backends.method == Method::Tunnel);
     let ends: BTreeSet<IpAddr> =
@@ -142,7 +144,8 @@ pub fn plan(
     }
 }
 
-/// A real server for an example plan, on a machine that is none itself, such as the operator's.
+/// Picks a real server to show an example plan for, if this machine is not one itself (the operator's workstation, for
+/// example).
 pub fn example(definition: &Definition, service: &str, own: &[(IpAddr, String)]) -> Option<IpAddr> {
     let backends = definition.service(service)?.backends.as_ref()?;
     let addresses: Vec<IpAddr> = machines(backends).map(|(address, _)| address).collect();
@@ -150,7 +153,7 @@ pub fn example(definition: &Definition, service: &str, own: &[(IpAddr, String)])
     addresses.first().copied().filter(|_| !is_one)
 }
 
-/// The machines that may get clients, the sorry server last, with their ports.
+/// Returns the address and port of each machine that may receive clients, with the sorry server last.
 fn machines(backends: &Backends) -> impl Iterator<Item = (IpAddr, Option<u16>)> {
     let servers = backends.servers.iter().map(|server| (server.address, server.port));
     let sorry = backends.sorry.iter().map(|sorry| (sorry.address, sorry.port));
@@ -164,8 +167,8 @@ fn nothing(about: String) -> Plan {
     Plan { about, tunnels: Vec::new(), settings: Vec::new(), steps: Vec::new() }
 }
 
-/// The plan for the method `direct`. Directors reach the server by its MAC address, so the IP versions of its own
-/// addresses do not matter.
+/// Builds the plan for the `direct` method. Directors reach the server by its MAC address, so the IP version of its own
+/// addresses does not matter.
 fn direct(name: &str, vips: &[IpAddr]) -> Plan {
     Plan {
         about: format!("{name}: this machine accepts packets for the VIPs and replies directly to clients"),
@@ -193,7 +196,7 @@ fn tunnel(
                 (true, false) => (Kind::Sit, "onemac-sit"),
                 (_, true) => (Kind::Ip6tnl, "onemac-ip6tnl"),
             };
-            // A device is the end of one address; those of further ones of this machine have numbers.
+            // Each tunnel interface has one local address, so additional addresses get numbered interfaces.
             let mut alike = ends.iter().filter(|end| end.is_ipv4() == local.is_ipv4());
             let device = match alike.position(|end| end == local) {
                 None | Some(0) => device.to_owned(),
@@ -221,14 +224,15 @@ fn tunnel(
             )
         }));
     }
-    // The kernel takes no IPv4 packet from a device that has no IPv4 address, unless reverse paths are not checked at all.
+    // The kernel drops IPv4 packets from an interface that has no IPv4 address, unless reverse path filtering is
+    // disabled entirely.
     let on = |vip: &IpAddr| if vip.is_ipv4() { for_ipv4.clone() } else { vec![LOOPBACK] };
     let steps = vips
         .iter()
         .flat_map(|vip| on(vip).into_iter().map(move |device| Step::address(*vip, device)))
         .collect();
     let by_hand = match wrapped {
-        // GUE is unwrapped to IP in IP.
+        // GUE packets are decapsulated into IP-in-IP.
         Tunnel::Gue { port } => format!("; also run manually: modprobe fou && ip fou add port {port} gue"),
         Tunnel::Ipip | Tunnel::Gre => String::new(),
     };
@@ -242,8 +246,8 @@ fn tunnel(
     }
 }
 
-/// Settings that keep devices from answering in ARP for an address on the loopback device, as every device does. IPv6
-/// does not do that.
+/// Returns the sysctls that stop interfaces from responding to ARP for addresses on the loopback interface, which they
+/// all do by default. IPv6 does not have this behaviour.
 fn silent_in_arp(vips: &[IpAddr]) -> Vec<Sysctl> {
     if !vips.iter().any(IpAddr::is_ipv4) {
         return Vec::new();
@@ -266,9 +270,9 @@ fn silent_in_arp(vips: &[IpAddr]) -> Vec<Sysctl> {
     ]
 }
 
-/// Settings for clusters whose clients' frames go to a group address, which this machine may receive too: its kernel
-/// would answer the datagrams in them besides those that a director sends. For IPv6 the kernel has no setting for all
-/// devices.
+/// Returns the sysctls for clusters whose client traffic goes to a multicast MAC. This machine may receive those frames
+/// too, and would otherwise respond to them in addition to the packets that a director forwards. IPv6 has no `all`
+/// setting for this, so it is set per interface.
 fn deaf_to_groups(vips: &[IpAddr], devices: &BTreeSet<&str>) -> Vec<Sysctl> {
     let v4 = vips.iter().any(IpAddr::is_ipv4).then(|| "net/ipv4/conf/all".to_owned());
     let v6 = devices.iter().filter(|_| vips.iter().any(IpAddr::is_ipv6));
@@ -290,7 +294,7 @@ fn setting(device: &str, name: &str, value: u32, accepted: &'static [u32], reaso
     Sysctl { path, value, accepted, or_more: false, combined_with: None, optional: false, reason }
 }
 
-/// The last port that a routing rule takes: `fib_rule_port_range_valid`, include/net/fib_rules.h.
+/// The highest port that a routing rule accepts. See `fib_rule_port_range_valid` in include/net/fib_rules.h.
 const PORT_MAX: u16 = 65534;
 
 fn way_back(service: &Service, gateway: IpAddr, here: &[(IpAddr, Option<u16>)]) -> Result<Plan> {
@@ -342,7 +346,7 @@ fn way_back(service: &Service, gateway: IpAddr, here: &[(IpAddr, Option<u16>)]) 
     })
 }
 
-/// Commands that do the same, each after its reason.
+/// Formats the plan as equivalent shell commands, with comments that explain them.
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "# {}", self.about)?;
@@ -350,7 +354,7 @@ impl fmt::Display for Plan {
             writeln!(f, "{step}")?;
         }
         for setting in &self.settings {
-            // sysctl(8) takes slashes as they are, so that device names may hold dots.
+            // Use slashes, which sysctl(8) accepts as is, so that interface names may contain dots.
             writeln!(f, "# {}\nsysctl -w {}={}", setting.reason, setting.path, setting.value)?;
         }
         for step in &self.steps {
@@ -379,7 +383,7 @@ impl fmt::Display for Step {
                 write!(f, "ip address add {address}/{} dev {device}{never_a_source}", host_prefix(address))
             }
             Step::Network { of } => {
-                // The default route matches too.
+                // `show match` also lists the default route, so filter it out.
                 let ip = format!("ip {}route", family(*of));
                 write!(f, "{ip} replace $({ip} show match {of} | grep -v default | tail -1) table {TABLE}")
             }
@@ -428,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn direct_is_an_address_that_is_not_spoken_of() {
+    fn direct_adds_vips_to_loopback_and_suppresses_arp() {
         assert_eq!(
             planned("method: direct, servers: [{ address: 192.0.2.21 }]", "192.0.2.21").unwrap(),
             "sysctl -w net/ipv4/conf/all/arp_ignore=1\n\
@@ -439,14 +443,14 @@ mod tests {
     }
 
     #[test]
-    fn a_sorry_server_is_prepared_too() {
+    fn sorry_server_gets_the_same_plan() {
         let servers = "method: direct, sorry: { address: 192.0.2.29 }, servers: [{ address: 192.0.2.21 }]";
         assert_eq!(planned(servers, "192.0.2.29"), planned(servers, "192.0.2.21"));
         assert!(planned(servers, "192.0.2.29").is_ok());
     }
 
     #[test]
-    fn frames_for_a_group_are_left_to_the_directors() {
+    fn multicast_modes_drop_unicast_in_l2_multicast() {
         let servers = "method: direct, servers: [{ address: 192.0.2.21 }]";
         for link in ["multicast", "igmp"] {
             let text = planned_with(link, servers, "192.0.2.21").unwrap();
@@ -458,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn tunnel_has_an_end_for_each_version_of_ip() {
+    fn tunnel_has_endpoint_per_ip_version() {
         let text = planned("method: tunnel, servers: [{ address: 10.0.0.21 }]", "10.0.0.21").unwrap();
         for line in [
             "ip link add onemac-ipip type ipip local 10.0.0.21 && ip link set onemac-ipip up",
@@ -472,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn what_unwraps_is_of_the_tunnels_type() {
+    fn tunnel_interface_matches_encapsulation_type() {
         let text = |tunnel: &str| {
             planned(
                 &format!("method: tunnel, tunnel: {tunnel}, servers: [{{ address: 10.0.0.21 }}]"),
@@ -486,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn nat_answers_by_the_gateway_and_nothing_else_does() {
+    fn nat_routes_only_replies_through_gateway() {
         let servers = "servers: [{ address: 10.0.0.21, port: 2525 }, { address: 10.0.0.22 }]";
         let gateway = "gateway: { address: 10.0.0.254, interface: eth1 }";
         assert_eq!(
@@ -503,13 +507,13 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_is_no_real_server_is_told_who_is() {
+    fn error_on_unlisted_machine_names_real_servers() {
         let told = planned("method: direct, servers: [{ address: 192.0.2.21 }]", "192.0.2.99").unwrap_err();
         assert!(told.contains("`mail`: 192.0.2.21"), "{told}");
     }
 
     #[test]
-    fn each_address_of_a_machine_is_the_end_of_tunnels() {
+    fn each_local_address_gets_a_tunnel_endpoint() {
         let servers = "method: tunnel, servers: [{ address: 10.0.0.21 }, { address: 10.0.0.22 }]";
         let text = planned(servers, "10.0.0.21 10.0.0.22").unwrap();
         for (device, local) in [("onemac-ipip", "10.0.0.21"), ("onemac-ipip2", "10.0.0.22")] {
@@ -524,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn reverse_paths_are_loose_whichever_shared_address_is_first() {
+    fn rp_filter_is_loose_regardless_of_vip_order() {
         let vips: [IpAddr; 2] = ["2001:db8::25", "192.0.2.25"].map(|vip| vip.parse().unwrap());
         let local: IpAddr = "10.0.0.21".parse().unwrap();
         let plan = tunnel("mail", Tunnel::Gre, &vips, &[(local, None)], &BTreeSet::new());

@@ -1,15 +1,15 @@
-//! Steps that `apply` has made, so that `clean` takes back these and no others.
+//! Records the steps that `apply` has performed, so that `clean` reverts exactly those.
 
 use std::collections::BTreeMap;
 
 use super::plan::Step;
 use crate::storage::kernel_objects::Remembered;
 
-/// The steps of each service.
+/// The applied steps, keyed by service.
 pub type Record = Remembered<BTreeMap<String, Vec<Step>>>;
 
 impl Record {
-    /// Whether a service has this step.
+    /// Returns whether any service has recorded this step.
     pub fn has(&self, step: &Step) -> bool {
         self.value.values().any(|steps| steps.contains(step))
     }

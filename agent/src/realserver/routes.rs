@@ -1,4 +1,4 @@
-//! Steps of a plan, over rtnetlink.
+//! Applies and reverts plan steps through rtnetlink.
 
 use std::net::IpAddr;
 
@@ -17,7 +17,7 @@ use crate::kernel::rtnl::{self, OURS, errno, family, host_prefix, netlink_failur
 use crate::util::error::{Failure, Result};
 
 impl Links {
-    /// Whether a step is done already.
+    /// Returns whether a step is already in effect.
     pub(super) async fn is_done(&self, step: &Step) -> Result<bool> {
         match step {
             Step::Tunnel { name, .. } => self.exists(name).await,
@@ -65,7 +65,7 @@ impl Links {
             Step::Network { of } => {
                 let main = RouteHeader::RT_TABLE_MAIN.into();
                 let routes = self.routes(step, *of).await?;
-                // The narrowest: a wider one may lead elsewhere.
+                // Use the most specific route, since a broader one may lead elsewhere.
                 let networks = routes.into_iter().filter(|route| is_network(route, *of, main));
                 let Some(network) = networks.max_by_key(|route| route.header.destination_prefix_length)
                 else {
@@ -82,7 +82,7 @@ impl Links {
         done.map_err(|e| failure(step, &e))
     }
 
-    /// Takes a step back; returns whether it was there.
+    /// Reverts a step. Returns whether it was in effect.
     pub(super) async fn undo(&self, step: &Step) -> Result<bool> {
         if !self.is_done(step).await? {
             return Ok(false);
@@ -106,7 +106,7 @@ impl Links {
         undone.map(|()| true).map_err(|e| failure(step, &e))
     }
 
-    /// All routes of the IP version of this address.
+    /// Lists all routes in the address family of `of`.
     async fn routes(&self, step: &Step, of: IpAddr) -> Result<Vec<RouteMessage>> {
         let mut filter = RouteMessage::default();
         filter.header.address_family = family(of.is_ipv4());
@@ -115,7 +115,7 @@ impl Links {
     }
 }
 
-/// Whether this route, in that table, leads to the address without a gateway.
+/// Returns whether the route is in the given table and reaches the address without a gateway.
 fn is_network(route: &RouteMessage, address: IpAddr, table: u32) -> bool {
     let net =
         rtnl::destination(route).and_then(|to| IpNet::new(to, route.header.destination_prefix_length).ok());
@@ -125,7 +125,7 @@ fn is_network(route: &RouteMessage, address: IpAddr, table: u32) -> bool {
         && net.is_some_and(|net| net.contains(&address))
 }
 
-/// The same route in [`TABLE`].
+/// Returns a copy of the route for [`TABLE`].
 fn in_our_table(mut route: RouteMessage) -> RouteMessage {
     route.header.table = RouteHeader::RT_TABLE_UNSPEC;
     route.header.protocol = OURS;
@@ -136,13 +136,13 @@ fn in_our_table(mut route: RouteMessage) -> RouteMessage {
     route
 }
 
-/// Kind and parameters of a tunnel's end for the kernel.
+/// Returns the netlink link type and parameters for a tunnel endpoint.
 fn tunnel(kind: Kind, local: IpAddr) -> (InfoKind, InfoData) {
     let ip = |more: &[InfoIpTunnel]| InfoData::IpTunnel([&[InfoIpTunnel::Local(local)], more].concat());
     match (kind, local) {
         (Kind::Ipip, _) => (InfoKind::IpIp, ip(&[])),
         (Kind::Sit, _) => (InfoKind::SitTun, ip(&[])),
-        // Either version of IP inside.
+        // Protocol 0 allows both IPv4 and IPv6 as the inner protocol.
         (Kind::Ip6tnl, _) => (InfoKind::Ip6Tnl, ip(&[InfoIpTunnel::Protocol(IpProtocol::from(0))])),
         (Kind::Gre | Kind::Ip6gre, IpAddr::V4(local)) => {
             (InfoKind::GreTun, InfoData::GreTun(vec![InfoGre::Local(local)]))
@@ -160,7 +160,7 @@ fn way_back(gateway: IpAddr) -> RouteMessage {
     route
 }
 
-/// The routing rule for answers; nothing for other steps.
+/// Builds the routing rule for a service's replies. Returns an empty message for any other kind of step.
 fn answers(step: &Step) -> RuleMessage {
     let mut rule = RuleMessage::default();
     let Step::Answers { from, protocol, first, last } = step else { return rule };

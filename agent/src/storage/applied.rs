@@ -1,4 +1,5 @@
-//! A definition from another host (`onemac apply`): the file is replaced, and the former one stays beside it.
+//! Stores a configuration received from another host (`onemac apply`). The config file is replaced, and the previous
+//! version is kept next to it as a backup.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,8 +9,8 @@ use onemac_config::Definition;
 use crate::config::setup;
 use crate::storage::files;
 
-/// Replaces the file of the definition, and keeps the former text beside it. A text that is there already replaces nothing: a
-/// command may arrive twice.
+/// Replaces the config file and keeps a backup of the previous contents. Does nothing if the contents are unchanged,
+/// because a command may be delivered twice.
 pub fn replace(file: &Path, text: &str) -> Result<(), String> {
     let former = fs::read(file).unwrap_or_default();
     if former == text.as_bytes() {
@@ -19,7 +20,7 @@ pub fn replace(file: &Path, text: &str) -> Result<(), String> {
     write(file, text.as_bytes())
 }
 
-/// Describes the loss if the file has an edit that is not in force, and that `text` would replace.
+/// Returns a warning message if `text` would overwrite local edits that were never loaded.
 pub fn edit_lost(file: &Path, text: &str, in_force: &Definition) -> Option<String> {
     let differs = fs::read(file).is_ok_and(|there| there != text.as_bytes());
     let is_applied = || setup::read_definition(file).is_ok_and(|there| there == *in_force);
@@ -31,19 +32,19 @@ pub fn edit_lost(file: &Path, text: &str, in_force: &Definition) -> Option<Strin
     })
 }
 
-/// Returns the text that [`take_back`] would restore; `None` if the present one is not `text`.
+/// Returns the contents that [`take_back`] would restore, or `None` if the file does not currently contain `text`.
 pub fn former(file: &Path, text: &str) -> Result<Option<Vec<u8>>, String> {
     let is_applied = fs::read(file).is_ok_and(|there| there == text.as_bytes());
     let former = is_applied.then(|| fs::read(beside(file))).transpose();
     former.map_err(|error| format!("cannot read the previous config: {error}"))
 }
 
-/// Restores the former text, if the present one is `text`.
+/// Restores the backup if the file currently contains `text`.
 pub fn take_back(file: &Path, text: &str) -> Result<(), String> {
     former(file, text)?.map_or(Ok(()), |former| write(file, &former))
 }
 
-/// Path of the former definition: `cluster.yaml.former`.
+/// Returns the path of the backup, such as `cluster.yaml.former`.
 fn beside(file: &Path) -> PathBuf {
     let mut name = file.as_os_str().to_owned();
     name.push(".former");
@@ -51,7 +52,7 @@ fn beside(file: &Path) -> PathBuf {
 }
 
 fn write(file: &Path, bytes: &[u8]) -> Result<(), String> {
-    // A link stays a link: its target is replaced.
+    // Preserve a symlink by replacing its target.
     let file = fs::canonicalize(file).unwrap_or(file.to_owned());
     let mode = fs::metadata(&file).map(|found| found.permissions());
     let written = files::replace(&file, bytes)
@@ -69,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_former_text_stays_beside_and_comes_back_once() {
+    fn backs_up_and_restores_previous_config() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let file = dir.join("cluster.yaml");

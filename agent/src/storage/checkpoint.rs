@@ -1,5 +1,5 @@
-//! The checkpoint: the state that an agent keeps in the run directory, as `life.json`, for an agent that starts later in this
-//! boot.
+//! The checkpoint file, `life.json` in the run directory. It saves an agent's state for the next agent that starts
+//! during the same boot.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -15,58 +15,59 @@ use crate::observe::warnings::Warnings;
 use crate::storage::files;
 use crate::util::clock;
 
-/// Name of the file.
+/// Name of the checkpoint file.
 pub const FILE: &str = "life.json";
 
-/// Version of the file's format. A file with another one, or an unreadable one, is ignored.
+/// Version of the file format. A file that has a different version or cannot be parsed is ignored.
 const FORM: u32 = 1;
 
-/// Key of the warning that no checkpoint can be written.
+/// Key of the warning that the checkpoint cannot be written.
 const WARNING: &str = "checkpoint";
 
-/// Key of the warning that a write took long, and time for which it stands.
+/// Key of the warning about a slow write, and how long that warning stays active.
 const SLOW: &str = "run directory";
 const SLOW_STANDS: Duration = Duration::from_secs(10);
 
-/// Contents of the file.
+/// Contents of the checkpoint file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileContent {
     form: u32,
-    /// Kernel's id of this boot: a later boot makes the file worthless.
+    /// The kernel's boot ID. The file is invalid after a reboot.
     boot: String,
     host: String,
-    /// Definition for which the kernel was set up.
+    /// The configuration that the kernel was set up for.
     definition: DefinitionId,
-    /// Version of the protocol that the agent used.
+    /// The protocol version that the agent used.
     speaks: u8,
-    /// State by which the core can continue the same incarnation, if possible.
+    /// State that lets the core continue the same incarnation, if that is possible.
     #[serde(rename = "memory")]
     pub core: Option<Box<Checkpoint>>,
 }
 
-/// The file and its wanted contents.
+/// The checkpoint file and its desired contents.
 #[derive(Debug)]
 pub struct CheckpointFile {
     path: PathBuf,
     content: FileContent,
     warnings: Warnings,
-    /// Whether the wanted contents are not written yet.
+    /// Whether the desired contents still have to be written.
     unwritten: bool,
 }
 
 impl CheckpointFile {
-    /// Writes nothing yet; the last agent's checkpoint stays.
+    /// Creates the handle without writing anything, so the previous agent's checkpoint is preserved.
     pub fn new(run_dir: &Path, host: &str, definition: DefinitionId, warnings: Warnings) -> Self {
         let (boot, host) = (files::boot(), host.into());
         let content = FileContent { form: FORM, boot, host, definition, speaks: VERSION, core: None };
         CheckpointFile { path: run_dir.join(FILE), content, warnings, unwritten: false }
     }
 
-    /// Returns the last agent's checkpoint, if it belongs to this boot, host and definition. If that agent used another version
-    /// of the protocol, its incarnation cannot go on: the others would hear that a newer version serves.
+    /// Returns the previous agent's checkpoint if it matches this boot, host and configuration. If that agent used a
+    /// different protocol version, its incarnation cannot be continued, because the other hosts would see a newer
+    /// version serving.
     ///
-    /// The checkpoint counts only if it can be written again: the last agent may have failed to, and its file is then older than
-    /// its last report to the others.
+    /// The checkpoint is trusted only if it can be rewritten. Otherwise the previous agent may have been unable to
+    /// update it, leaving it older than that agent's last report to the other hosts.
     pub fn take_over(&mut self) -> Option<FileContent> {
         let last = self.read()?;
         self.keep(last.core.clone()).then_some(last)
@@ -82,14 +83,14 @@ impl CheckpointFile {
         same.then_some(last)
     }
 
-    /// Stores this state for a later agent; returns whether it could be written.
+    /// Saves this state for a later agent. Returns whether the write succeeded.
     pub fn keep(&mut self, core: Option<Box<Checkpoint>>) -> bool {
         self.content.core = core;
         self.write()
     }
 
-    /// Stores this state, and warns if that took longer than a heartbeat: the agent waits for the run directory, because a later
-    /// agent must not continue from a checkpoint older than the last report.
+    /// Saves this state and warns if that takes longer than a heartbeat. The write is synchronous, because a later
+    /// agent must never resume from a checkpoint that is older than the last report.
     pub fn keep_within(&mut self, heartbeat: Duration, core: Option<Box<Checkpoint>>) {
         let began = clock::now();
         self.keep(core);
@@ -104,20 +105,21 @@ impl CheckpointFile {
         }
     }
 
-    /// Repeats a failed write.
+    /// Retries the last write if it failed.
     pub fn settle(&mut self) {
         if self.unwritten {
             self.write();
         }
     }
 
-    /// Notes that the kernel is now set up for another definition.
+    /// Records that the kernel is now set up for a different configuration.
     pub fn change_definition(&mut self, definition: DefinitionId) {
         self.content.definition = definition;
         self.write();
     }
 
-    /// Writes the file, or removes it if that fails: an agent that read an older one would contradict later reports.
+    /// Writes the file. If that fails, removes it, because an agent that resumed from a stale checkpoint would
+    /// contradict later reports.
     fn write(&mut self) -> bool {
         let written = files::write(&self.path, &self.content);
         self.unwritten = written.is_err();
@@ -145,7 +147,7 @@ impl CheckpointFile {
     }
 }
 
-/// Returns the definition for which the last agent set the kernel up.
+/// Returns the ID of the configuration that the previous agent set the kernel up for.
 pub fn definition(run_dir: &Path) -> Option<DefinitionId> {
     Some(files::read::<FileContent>(&run_dir.join(FILE))?.definition)
 }
@@ -178,8 +180,8 @@ mod tests {
     /// A checkpoint older than the last report is worse than none.
     #[test]
     #[ignore = "needs root"]
-    fn a_checkpoint_that_cannot_be_written_leaves_no_file_or_is_told() {
-        // Holds for this thread and its children.
+    fn failed_write_removes_stale_checkpoint_or_warns() {
+        // The new mount namespace applies only to this thread and its children.
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
         mount(&["--make-rprivate"], Path::new("/"));
         let dir = tempfile::tempdir().unwrap();
@@ -191,7 +193,7 @@ mod tests {
         let said = || warnings.list().into_iter().map(|w| w.what + "; " + &w.advice).collect::<String>();
         assert!(file.keep(Some(checkpoint(id))));
 
-        // Fills the disk to the last byte, so that not even a part of a file fits.
+        // Fill the disk completely, so that not even a partial file fits.
         let _ = fs::write(dir.join("large"), vec![0; 1 << 20]);
         assert!(!file.keep(Some(checkpoint(id))));
         assert_eq!(file.read(), None);
@@ -205,7 +207,7 @@ mod tests {
         assert!(!file.keep(None));
         let path = dir.join("life.json").display().to_string();
         assert!(said().contains(&format!("remove {path} before you start an agent")), "{}", said());
-        // The next agent distrusts a checkpoint that it cannot replace.
+        // The next agent must not trust a checkpoint that it cannot rewrite.
         let mut next = CheckpointFile::new(dir, "a", id, Warnings::default());
         assert!(next.read().is_some() && next.take_over().is_none());
         mount(&["-o", "remount,rw"], dir);
@@ -215,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_write_is_told_for_a_while() {
+    fn slow_write_raises_temporary_warning() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let id = DefinitionId([1; 16]);
@@ -231,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_is_read_by_the_same_host_and_definition_only() {
+    fn checkpoint_requires_same_host_and_config() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let id = DefinitionId([1; 16]);

@@ -1,4 +1,4 @@
-//! Small files of the run directory.
+//! Helpers for reading and writing small files in the run directory.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -10,29 +10,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::util::error::Result;
 
-/// Replaces a file, whole or not at all: no reader, and no agent that starts after a crash, ever finds half of it.
+/// Replaces a file atomically, so that no reader sees partial contents, even after a crash.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
-    // A file cut off by a full disk would keep the disk full.
+    // Remove the temporary file on failure, since a partial file would keep a full disk full.
     fs::write(&new, bytes).and_then(|()| fs::rename(&new, path)).inspect_err(|_| drop(fs::remove_file(&new)))
 }
 
-/// Replaces a file by this value as JSON.
+/// Atomically writes a value to a file as JSON.
 pub fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
     replace(path, &serde_json::to_vec(value)?)
 }
 
-/// Reads a value; none if the file is missing or broken.
+/// Reads a JSON value. Returns `None` if the file is missing or corrupt.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
     serde_json::from_slice(&fs::read(path).ok()?).ok()
 }
 
-/// Returns the kernel's id of this boot.
+/// Returns the kernel's boot ID.
 pub fn boot() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().into()
 }
 
-/// The boot and the network namespace whose kernel state a file describes.
+/// Identifies the boot and network namespace whose kernel state a file describes.
 #[derive(Serialize, Deserialize)]
 pub struct Origin {
     boot: String,
@@ -45,7 +45,8 @@ impl Origin {
         Origin { boot: boot(), namespace: namespace.display().to_string() }
     }
 
-    /// Whether a file of this origin still holds. An error if the state belongs to another live network namespace.
+    /// Returns whether a file with this origin is still valid. Returns an error if it belongs to another network
+    /// namespace that still exists.
     pub fn holds(&self, file: &Path) -> Result<bool> {
         let (Origin { boot, namespace: here }, namespace) = (Origin::here(), &self.namespace);
         if self.boot == boot && *namespace != here && is_there(namespace) {
@@ -59,11 +60,11 @@ impl Origin {
     }
 }
 
-/// Whether a network namespace still exists: a process is in it, or it has a name. Its settings vanish with it, as when a
-/// container is killed and started again.
+/// Returns whether a network namespace still exists, meaning that it has a process or a name. Its settings disappear
+/// with it, for example when a container is killed and restarted.
 fn is_there(namespace: &str) -> bool {
     let entries = |dir: &str| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    // A process whose namespace is unreadable may be in it.
+    // Assume that a process whose namespace cannot be read might be in it.
     let has_it = |process: PathBuf| match fs::read_link(process.join("ns/net")) {
         Ok(its) => its.display().to_string() == namespace,
         Err(error) => error.kind() == ErrorKind::PermissionDenied,

@@ -21,12 +21,12 @@ struct Contents {
     applied: Applied,
 }
 
-/// The file of one config.
+/// The generation file that belongs to one config file.
 pub struct GenerationFile {
     path: PathBuf,
-    /// What the file should contain.
+    /// The desired contents of the file.
     wanted: Arc<Mutex<Contents>>,
-    /// Held while the file is written.
+    /// Held while the file is being written.
     writing: Arc<Mutex<()>>,
 }
 
@@ -47,7 +47,8 @@ impl GenerationFile {
         GenerationFile { path, wanted: Arc::new(Mutex::new(stored)), writing: Arc::default() }
     }
 
-    /// Stores the generation if it has changed. A slow disk must not delay the lease, so another thread writes it.
+    /// Stores the generation if it has changed. The write runs on another thread so that a slow disk cannot delay lease
+    /// renewal.
     pub fn store(&self, kept: &Kept) {
         let Some(history) = kept.history else { return };
         let contents = Contents { history, applied: kept.applied.without_text() };

@@ -1,4 +1,5 @@
-//! Records in the run directory of what an agent or a command has made in the kernel, so that another process can remove it.
+//! Records the kernel objects that an agent or command has created, so that another process can remove them. The
+//! records are kept in the run directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,12 +10,12 @@ use serde::{Deserialize, Serialize};
 use crate::storage::files::{self, Origin};
 use crate::util::error::Result;
 
-/// Creates a directory of the run directory for such records.
+/// Creates a subdirectory of the run directory for these records.
 pub fn make_directory(dir: &Path) -> Result<()> {
     fs::create_dir_all(dir).map_err(cannot!("create directory {}", dir.display()))
 }
 
-/// Recorded value and its file.
+/// A value that is persisted in a file.
 pub struct Remembered<T> {
     file: PathBuf,
     pub value: T,
@@ -28,7 +29,7 @@ struct Written<T> {
 }
 
 impl<T: Default + Serialize + DeserializeOwned> Remembered<T> {
-    /// Loads the value recorded since the last boot; the default if there is none.
+    /// Loads the value saved during the current boot, or the default if there is none.
     pub fn load(dir: &Path, name: &str) -> Result<Self> {
         let file = dir.join(name);
         let Ok(text) = fs::read(&file) else { return Ok(Remembered { file, value: T::default() }) };

@@ -1,7 +1,7 @@
-//! Recordings: every input of a core, in a file, so that the run can be replayed.
+//! Records every input to the core in a file, so that a run can be replayed.
 //!
-//! A recording is a row of entries, each `length (4, little endian) | postcard`. Every start of an agent
-//! begins with a header; a file may hold several runs. An entry that a crash has cut off at the end is ignored.
+//! A recording is a sequence of entries, each encoded as `length (4, little endian) | postcard`. Each agent run starts
+//! with a header, and a file may contain several runs. A final entry that was truncated by a crash is ignored.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -15,10 +15,10 @@ use onemac_core::time::Time;
 use onemac_decisions::message::BODY_MAX;
 use serde::{Deserialize, Serialize};
 
-/// Limit of an entry, in bytes; a longer one is damaged, for a report is the largest.
+/// Maximum size of an entry, in bytes. Reports are the largest valid entries, so anything longer is corrupt.
 const ENTRY_MAX: u32 = 2 * BODY_MAX as u32;
 
-/// Header of a run: all arguments of its [`Node`].
+/// The header of a run, which holds all the arguments needed to recreate its [`Node`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunHeader {
     pub start: node::Start,
@@ -33,20 +33,21 @@ impl RunHeader {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entry {
-    /// Start of an agent.
+    /// The start of an agent run.
     Header(Box<RunHeader>),
-    /// Input of the core, and its time.
+    /// An input to the core, with its timestamp.
     Told(Time, Input),
 }
 
-/// Limit of entries that wait for the disk: some seconds of a large cluster.
+/// Maximum number of entries waiting to be written. This is a few seconds' worth in a large cluster.
 const QUEUE: usize = 4096;
 
-/// Writes a recording, from a thread of its own: the loop does not wait for a disk. A failure ends the recording, not
-/// the agent, and so does a disk that cannot keep up: after a gap nothing could be replayed.
+/// Writes a recording from a dedicated thread, so that the event loop never blocks on disk I/O. A write error stops the
+/// recording but not the agent. The recording also stops if the disk cannot keep up, because nothing after a gap could
+/// be replayed.
 pub struct Recorder {
     entries: Option<SyncSender<Entry>>,
-    /// Error that ended the writing; none if the recording was ended on purpose.
+    /// Receives the error that stopped the writer. Nothing is sent if the recording was stopped deliberately.
     ended: Receiver<io::Error>,
     path: PathBuf,
 }
@@ -56,7 +57,7 @@ impl Recorder {
         Recorder { entries: None, ended: mpsc::channel().1, path: PathBuf::new() }
     }
 
-    /// Appends to `path`, which only its owner may read: it contains the hosts' messages.
+    /// Opens `path` for appending. The file is readable only by its owner, because it contains the hosts' messages.
     pub fn open(path: &Path) -> io::Result<Self> {
         use std::os::unix::fs::OpenOptionsExt;
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
@@ -74,7 +75,7 @@ impl Recorder {
         Ok(Recorder { entries: Some(entries), ended, path: path.into() })
     }
 
-    /// Adds an entry; returns the reason if that ended the recording.
+    /// Appends an entry. Returns an error with the reason if the recording had to stop.
     pub fn note(&mut self, entry: Entry) -> Result<(), String> {
         let Some(entries) = &self.entries else { return Ok(()) };
         let why = match entries.try_send(entry) {
@@ -89,12 +90,13 @@ impl Recorder {
         Err(format!("recording to {} has stopped: {why}", self.path.display()))
     }
 
-    /// Whether a recording runs.
+    /// Returns whether a recording is in progress.
     pub fn is_on(&self) -> bool {
         self.entries.is_some()
     }
 
-    /// Ends the recording. Waits until everything is written, at most this long; returns whether the writing has ended.
+    /// Stops the recording and waits up to `limit` for pending entries to be written. Returns whether the writer has
+    /// finished.
     pub fn finish(&mut self, limit: Duration) -> bool {
         self.entries = None;
         // The thread drops its end of the channel when everything is written.
@@ -105,7 +107,7 @@ impl Recorder {
 fn write_all(file: impl Write, entries: &Receiver<Entry>) -> io::Result<()> {
     let mut file = BufWriter::new(file);
     for entry in entries {
-        // Other entries are flushed; ticks are among them, several a second.
+        // Flush after all other entries. These include ticks, which occur several times a second.
         let flush = !matches!(
             entry,
             Entry::Told(_, Input::Heard(_) | Input::Sent { .. } | Input::Frame | Input::Renewed { .. })
@@ -123,7 +125,7 @@ fn write(file: &mut impl Write, entry: &Entry, flush: bool) -> io::Result<()> {
     if flush { file.flush() } else { Ok(()) }
 }
 
-/// Returns the entries of a recording, until its end or the first unreadable one.
+/// Returns an iterator over a recording's entries, up to the end of the file or the first unreadable entry.
 pub fn read(path: &Path) -> io::Result<impl Iterator<Item = io::Result<Entry>>> {
     let mut file = BufReader::new(File::open(path)?);
     Ok(std::iter::from_fn(move || next(&mut file).transpose()))
@@ -182,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_up_to_a_torn_end() {
+    fn recording_round_trips_and_ignores_truncated_entry() {
         let path = tempfile::tempdir().unwrap();
         let path = path.path().join("file");
         let entries = [
@@ -206,12 +208,13 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_stalls_ends_the_recording_and_holds_nobody_up() {
+    fn stalled_disk_stops_recording_without_blocking() {
         let (reader, mut stalled) = io::pipe().unwrap();
-        // All but a page of a pipe's capacity (64 KiB, pipe(7)), so that the queue does not fit into the rest.
+        // Fill all but one page of the pipe's 64 KiB capacity (pipe(7)), so that the queue does not fit in the
+        // remaining space.
         stalled.write_all(&[0; 60 * 1024]).unwrap();
         let mut recorder = Recorder::to(stalled, Path::new("recording")).unwrap();
-        // More entries than the pipe and the queue hold.
+        // Write more entries than the pipe and the queue can hold.
         let why = (0..100_000).find_map(|i| recorder.note(Entry::Told(Time(i), Input::Tick)).err()).unwrap();
         assert!(why.contains("too slow"), "{why}");
         assert_eq!(recorder.note(Entry::Told(Time(0), Input::Tick)), Ok(()), "told once");
@@ -221,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recorded_run_decides_the_same_again() {
+    fn replay_is_deterministic() {
         let decide = |mut node: Node| {
             for ms in (5..3000).step_by(50) {
                 node.handle(Time::from_millis(ms), Input::Tick);
@@ -237,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_recordings() {
+    fn damaged_recordings_do_not_panic() {
         let mut recording = Vec::new();
         let told = Entry::Told(Time(8), Input::Unauthenticated { host: "b".into() });
         for entry in [Entry::Header(Box::new(header())), told] {

@@ -1,4 +1,4 @@
-//! The two clocks of a host. No other module of the agent reads them.
+//! Access to the monotonic and wall clocks. No other agent module reads them directly.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
@@ -11,7 +11,7 @@ use onemac_core::time::Time;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// File descriptor of a timer, to wait for.
+/// Wrapper that lets a timer's file descriptor be polled.
 struct Timer(TimerFd);
 
 impl AsRawFd for Timer {
@@ -20,30 +20,30 @@ impl AsRawFd for Timer {
     }
 }
 
-/// Timer of the kernel, on the protocol's clock.
+/// A kernel timer on the protocol clock.
 ///
-/// The runtime's own timers wake the loop once more on the way to any time further off than some 60 ms.
+/// The runtime's own timers cause an extra wakeup for any deadline that is more than about 60 ms away.
 pub struct Alarm {
     timer: AsyncFd<Timer>,
     set: Option<Time>,
 }
 
 impl Alarm {
-    /// Creates a timer that is not set.
+    /// Creates a disarmed timer.
     pub fn new() -> io::Result<Self> {
         let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
         let timer = TimerFd::new(TimerClock::CLOCK_BOOTTIME, flags)?;
-        // SAFETY: the descriptor is that of the timer, which `Timer` owns and never changes, so it is the same one and
-        // stays open for as long as it is registered.
+        // SAFETY: `Timer` owns the descriptor and never replaces it, so it stays open and unchanged for as long as it
+        // is registered.
         let timer = unsafe { AsyncFd::register_with_interest(Timer(timer), Interest::READABLE) };
         Ok(Alarm { timer: timer.map_err(io::Error::from)?, set: None })
     }
 
-    /// Waits until this time.
+    /// Waits until the given time.
     pub async fn wait(&mut self, until: Time) {
         while now() < until {
             if self.set != Some(until) && self.set(until).is_err() {
-                // The kernel has accepted this timer before, so this is only a fallback.
+                // This is only a fallback. Arming should not fail, since the kernel has already accepted this timer.
                 return tokio::time::sleep(until.since(now())).await;
             }
             let Ok(mut rung) = self.timer.readable().await else { return };
@@ -51,7 +51,7 @@ impl Alarm {
         }
     }
 
-    /// Sets the timer anew, which also clears an earlier expiry.
+    /// Rearms the timer, which also clears any earlier expiry.
     fn set(&mut self, until: Time) -> nix::Result<()> {
         let at = Expiration::OneShot(TimeSpec::from(Duration::from_nanos(until.0)));
         self.timer.get_ref().0.set(at, TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;
@@ -60,22 +60,22 @@ impl Alarm {
     }
 }
 
-/// Reads the monotonic clock of the protocol: `CLOCK_BOOTTIME`, which goes on while the machine is suspended.
+/// Reads the protocol's monotonic clock, `CLOCK_BOOTTIME`, which keeps running while the machine is suspended.
 pub fn now() -> Time {
     Time(nanoseconds(ClockId::CLOCK_BOOTTIME))
 }
 
-/// Wall clock, in nanoseconds since 1970.
+/// Returns the wall-clock time in nanoseconds since the Unix epoch.
 pub fn unix_ns() -> u64 {
     nanoseconds(ClockId::CLOCK_REALTIME)
 }
 
-/// Processor time of the calling thread so far.
+/// Returns the CPU time that the calling thread has used so far.
 pub fn worked() -> Duration {
     Duration::from_nanos(nanoseconds(ClockId::CLOCK_THREAD_CPUTIME_ID))
 }
 
 fn nanoseconds(clock: ClockId) -> u64 {
-    // These clocks exist on every kernel that has the rules; a failure would be a broken libc.
+    // Every supported kernel has these clocks, so a failure would indicate a broken libc.
     clock_gettime(clock).map_or(0, |t| t.tv_sec() as u64 * 1_000_000_000 + t.tv_nsec() as u64)
 }

@@ -1,40 +1,40 @@
-//! Failures of commands, by the exit code that they mean.
+//! Command errors, classified by exit code.
 
 use std::fmt::Display;
 
 use onemac_decisions::refusal::Refusal;
 
-/// Makes a [`Failure::Failed`] as `format!` makes a text.
+/// Creates a [`Failure::Failed`] from `format!` arguments.
 macro_rules! failed {
     ($($text:tt)*) => { $crate::util::error::Failure::Failed(format!($($text)*)) };
 }
 
-/// Makes a [`Failure::Usage`] as `format!` makes a text.
+/// Creates a [`Failure::Usage`] from `format!` arguments.
 macro_rules! usage {
     ($($text:tt)*) => { $crate::util::error::Failure::Usage(format!($($text)*)) };
 }
 
-/// Makes the function for `map_err` that says "cannot TEXT: ERROR".
+/// Creates a closure for `map_err` that formats the error as "cannot TEXT: ERROR".
 macro_rules! cannot {
     ($($text:tt)*) => { |error| failed!("cannot {}: {error}", format_args!($($text)*)) };
 }
 
-/// Failure of a command.
+/// An error returned by a command.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// An attempt that failed: exit code 1.
+    /// The operation failed (exit code 1).
     #[error("{0}")]
     Failed(String),
-    /// An attempt that failed, explained on standard output: exit code 1.
+    /// The operation failed, and the reason was already printed to standard output (exit code 1).
     #[error("see standard output")]
     Told,
-    /// Wrong usage or configuration: exit code 2.
+    /// Invalid usage or configuration (exit code 2).
     #[error("{0}")]
     Usage(String),
-    /// Errors in a file, each of which begins with the file's name, line and column: exit code 2.
+    /// Errors in a file, each prefixed with the file name, line and column (exit code 2).
     #[error("{0}")]
     File(String),
-    /// There is no agent to ask: exit code 3.
+    /// No agent is running (exit code 3).
     #[error("{0}")]
     NoAgent(String),
 }
@@ -48,9 +48,9 @@ impl Failure {
         }
     }
 
-    /// Returns the text for standard error, if any.
+    /// Returns the message to print to standard error, if any.
     pub fn line(&self) -> Option<String> {
-        // Editors and scripts find the place by the beginning of the line, which must be the file's name.
+        // File errors get no prefix, because editors and scripts expect the line to start with the file name.
         let name = if matches!(self, Failure::File(_)) { "" } else { "onemac: " };
         (!matches!(self, Failure::Told)).then(|| format!("{name}{self}"))
     }

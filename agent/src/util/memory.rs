@@ -1,4 +1,4 @@
-//! Locked memory: a page that has to come back from a slow disk could cost the lease.
+//! Locks the agent's memory, because paging it back in from a slow disk could make the lease expire.
 
 use nix::libc;
 use nix::sys::mman::{MlockAllFlags, mlockall};
@@ -8,10 +8,10 @@ use crate::observe::conditions::LocalFault;
 use crate::observe::conditions::codes::host::MEMORY_NOT_LOCKED;
 use crate::observe::warnings::Warnings;
 
-/// Locks all memory, present and future.
+/// Locks all current and future memory.
 ///
-/// Present pages, above all the program itself, are read in at once. Later ones are locked when they are first used: threads'
-/// stacks would otherwise take two MiB each.
+/// Current pages, most importantly the binary itself, are faulted in immediately. Future pages are locked on first use,
+/// since each thread's stack would otherwise take up two MiB.
 pub fn lock(warnings: &Warnings) {
     let on_fault = MlockAllFlags::MCL_FUTURE | MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
     let lock = |flags| mlockall(flags).map_err(|error| format!("mlockall: {error}"));
@@ -19,9 +19,9 @@ pub fn lock(warnings: &Warnings) {
     warnings.set_fault(&MEMORY_NOT_LOCKED, locked.err().map(|error| LocalFault::MemoryNotLocked { error }));
 }
 
-/// Fails where a process like this one may not lock all its memory.
+/// Returns an error if this process is not allowed to lock all of its memory.
 pub fn may_lock() -> Result<(), String> {
-    // Under a limit some later allocation would fail, which is worse than a slow page.
+    // With a finite limit, some later allocation would fail, which is worse than a slow page fault.
     let limit = getrlimit(Resource::RLIMIT_MEMLOCK).map_err(|e| e.to_string())?.0;
     if limit != RLIM_INFINITY && !is_above_limits() {
         return Err(format!("the memlock limit is {} KiB", limit / 1024));

@@ -1,4 +1,4 @@
-//! Small helpers that every other module may use: errors, standard output, clocks, randomness and process settings.
+//! Small helpers shared by all modules: errors, standard output, clocks, randomness and process settings.
 
 #[macro_use]
 pub mod error;

@@ -1,9 +1,9 @@
-//! Lists of names for people.
+//! Formats and sorts lists of names for display.
 
-/// Maximum number of names in a list; of more, only some are told.
+/// Maximum number of names to show in full. Longer lists are abbreviated.
 pub const NAMES: usize = 4;
 
-/// A list of names; of many, the first ones and the number of the others.
+/// Joins names with commas. A long list is shortened to the first few names and a count of the rest.
 pub fn some(names: &[impl AsRef<str>]) -> String {
     let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
     match names.len() {
@@ -18,11 +18,11 @@ pub fn counted(count: impl Into<u64>, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// A key by which names are sorted as people count: numbers in them by their value.
+/// Returns a key for natural sort order, in which numbers within a name are compared by value.
 pub fn natural(name: &str) -> Vec<(u64, String)> {
     let mut parts = vec![(0_u64, String::new())];
     for letter in name.chars() {
-        // Between two numbers stands some text, if only an empty one.
+        // Each part is a number followed by some text, which may be empty.
         let last = parts.len() - 1;
         match letter.to_digit(10) {
             Some(digit) if parts[last].1.is_empty() => {
@@ -35,7 +35,7 @@ pub fn natural(name: &str) -> Vec<(u64, String)> {
     parts
 }
 
-/// Joins words to rows of at most `width` characters; all rows but the first are indented.
+/// Wraps words into lines of at most `width` characters, indenting every line except the first.
 pub fn folded<'a>(mut words: impl Iterator<Item = &'a str>, width: usize, indent: usize) -> Vec<String> {
     let (mut rows, mut row) = (Vec::new(), words.next().unwrap_or_default().to_owned());
     for word in words {
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_sorted_as_people_count() {
+    fn sorts_names_in_natural_order() {
         let mut names = ["h10", "web-2", "h2", "h2b", "h02a", "a", "web-10", "1a", "h1", "web"];
         names.sort_by_key(|name| natural(name));
         assert_eq!(names, ["a", "h1", "h2", "h02a", "h2b", "h10", "web", "web-2", "web-10", "1a"]);

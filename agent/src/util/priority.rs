@@ -1,35 +1,36 @@
-//! The agent runs before ordinary programs: it has little to do, but its kernel serves only as long as the agent renews the lease
-//! in time. Sixteen agents beside four busy loops lost leases and counted each other dead at ordinary priority, but did neither
-//! at this priority (`test-env/bench/crowd`).
+//! Gives the agent real-time priority. The agent uses little CPU, but the kernel serves clients only while the lease is
+//! renewed on time. In a benchmark with sixteen agents and four busy loops (`test-env/bench/crowd`), agents at normal
+//! priority lost their leases and declared each other down. Neither happened at this priority.
 
 use nix::libc;
 use nix::sys::resource::{Resource, setrlimit};
 
-/// Lowest priority of the real-time policies: above every ordinary program, below all other real-time ones.
+/// The lowest real-time priority, which is above all normal processes and below all other real-time ones.
 const PRIORITY: i32 = 1;
 
-/// Processor time without a pause after which the kernel ends the agent (SIGXCPU), since it has gone wrong; the lease then ends
-/// its serving. In microseconds.
+/// Continuous CPU time, in microseconds, after which the kernel terminates a runaway agent with SIGXCPU. The host then
+/// stops serving when its lease expires.
 const RUNAWAY_US: u64 = 10_000_000;
 
-/// Requests round-robin real-time scheduling for this and all later threads. An agent also works without it.
+/// Requests round-robin real-time scheduling for this thread and any threads it spawns. The agent also works without
+/// it.
 pub fn raise() -> std::io::Result<()> {
     schedule(PRIORITY)?;
-    // Without this limit a runaway agent does not end, but its lease does.
+    // If the limit cannot be set, a runaway agent keeps running, but its lease still expires.
     let _ = setrlimit(Resource::RLIMIT_RTTIME, RUNAWAY_US, RUNAWAY_US);
     Ok(())
 }
 
-/// Gives this thread priority over the other threads of all agents: the one that renews the lease has little to do, and must not
-/// wait for one that has much to read.
+/// Raises this thread's priority above the other threads of all agents. The lease renewal thread has little work, and
+/// must not wait behind a thread that has a lot to read.
 pub fn go_first() {
-    // Refused where the agent's own priority was refused.
+    // This fails if the agent was also denied real-time priority.
     let _ = schedule(PRIORITY + 1);
 }
 
 fn schedule(priority: i32) -> std::io::Result<()> {
     let parameters = libc::sched_param { sched_priority: priority };
-    // SAFETY: the parameters are initialised and live through the call, which keeps no pointer to them.
+    // SAFETY: `parameters` is initialised and outlives the call, which does not retain the pointer.
     match unsafe { libc::sched_setscheduler(0, libc::SCHED_RR, &raw const parameters) } {
         0 => Ok(()),
         _ => Err(std::io::Error::last_os_error()),

@@ -5,7 +5,7 @@ use std::io::Read;
 
 use crate::util::error::Result;
 
-/// Returns `N` bytes from the kernel's generator (random(4)).
+/// Returns `N` bytes from the kernel's random number generator (random(4)).
 pub fn bytes<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     let read = File::open("/dev/urandom").and_then(|mut random| random.read_exact(&mut bytes));

@@ -1,10 +1,11 @@
-//! The asynchronous runtime of the agent and of commands, and their threads.
+//! Creates the async runtime and threads for the agent and the CLI commands.
 
 use std::thread::Thread;
 
 use crate::util::error::Result;
 
-/// One thread is enough for all that an agent has to say; the rules have their own.
+/// Creates a single-threaded runtime. One thread is enough for the agent's messaging, and the rules are managed on a
+/// separate thread.
 pub fn runtime() -> Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -12,7 +13,7 @@ pub fn runtime() -> Result<tokio::runtime::Runtime> {
         .map_err(cannot!("start the async runtime"))
 }
 
-/// Starts a thread of this name, which nobody joins.
+/// Spawns a detached thread with the given name.
 pub fn thread(name: &str, run: impl FnOnce() + Send + 'static) -> Result<Thread> {
     let spawned = std::thread::Builder::new().name(name.into()).spawn(run);
     Ok(spawned.map_err(cannot!("start the thread `{name}`"))?.thread().clone())

@@ -1,4 +1,4 @@
-//! Standard output without panics: the standard library's `print!` panics where writing fails, such as on a full disk.
+//! Non-panicking standard output. The standard library's `print!` panics if a write fails, for example on a full disk.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -13,7 +13,7 @@ macro_rules! println {
     ($($text:tt)*) => { $crate::util::stdout::write(format_args!("{}\n", format_args!($($text)*))) };
 }
 
-/// Writes the whole text, or ends the program with exit code 1.
+/// Writes all of the text, or exits with code 1 on failure.
 pub fn write(text: fmt::Arguments<'_>) {
     let mut stdout = io::stdout().lock();
     if let Err(error) = stdout.write_fmt(text).and_then(|()| stdout.flush()) {
