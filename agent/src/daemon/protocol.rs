@@ -1,4 +1,4 @@
-//! The protocols of the cluster's hosts, while some of them run an earlier release.
+//! Tracks the hosts' protocol versions while some of them run an older release.
 
 use onemac_core::node::{HostStatus, Node, Status};
 use onemac_core::report::SPEAKS;
@@ -6,7 +6,7 @@ use onemac_core::report::SPEAKS;
 use crate::control::messages::{Problem, Protocol, Warning};
 use crate::observe::conditions::Condition;
 
-/// Returns the protocols of this host and of the other living ones.
+/// Returns the protocol versions supported by this host and the other live hosts.
 pub fn protocol(me: &str, node: &Node, status: &Status) -> Protocol {
     let others = status.hosts.iter().filter(|h| h.alive && h.name != me);
     let spoken = others.map(|h: &HostStatus| (h.name.clone(), node.speaks(&h.name)));
@@ -15,7 +15,7 @@ pub fn protocol(me: &str, node: &Node, status: &Status) -> Protocol {
     Protocol { speaks: SPEAKS, cluster, waits_for: earlier.into_iter().map(|(host, _)| host).collect() }
 }
 
-/// Returns a note for operators while an upgrade is under way.
+/// Returns a note for operators while an upgrade is in progress.
 pub fn note(protocol: &Protocol) -> Option<Warning> {
     let Protocol { speaks: own_protocol, cluster: cluster_protocol, waits_for: hosts } = protocol.clone();
     (!hosts.is_empty())

@@ -1,5 +1,5 @@
-//! The real servers of director mode, as the loop sees them: reports of the thread that manages them, and operators' changes,
-//! which every host passes to the others.
+//! The event loop's interface to the real servers in director mode. It receives updates from the thread that manages
+//! them, and handles operators' runtime changes, which every host replicates to the others.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -29,31 +29,33 @@ use crate::observe::events::Events;
 use crate::util::clock;
 use crate::util::error::{Failure, Result};
 
-/// Interval of sending all changes to one of the other hosts, each in turn, so that a host that has missed one gets it.
+/// Interval at which the full set of changes is sent to one other host, in round-robin order, so that a host that
+/// missed a change catches up.
 const TELL: Duration = Duration::from_secs(1);
 
 pub struct RealServers {
     run_dir: PathBuf,
-    /// State from the start, until the thread takes it.
+    /// Initial state, held until the worker thread takes it.
     saved: Option<(Saved, Vec<Forward>)>,
     table: Table,
     changes: Changes,
-    /// Channels of the thread; none until the first definition with real servers.
+    /// Channels to the worker thread, or `None` until a configuration defines real servers.
     worker: Option<(UnboundedSender<Instruction>, Receiver<Update>)>,
-    /// Last reported servers, by service.
+    /// Most recently reported servers, by service.
     told: BTreeMap<String, Servers>,
     due: Time,
-    /// Number of hosts that got all changes so far.
+    /// Number of times the full set of changes has been sent, used to pick the next host.
     turn: usize,
-    /// Messages for the other directors of this release.
+    /// Queued messages for the other directors that run this release.
     to_tell: Vec<PeerMessage>,
-    /// Connections and traffic of servers through the other directors, and time of the last report about this one's part.
+    /// The servers' connections and traffic through other directors, and when this director last reported its own
+    /// counts.
     others: Others,
     shared: Time,
 }
 
 impl RealServers {
-    /// `forwarded` has the servers with which the rules started.
+    /// Creates the state. `forwarded` holds the servers that the rules were initially installed with.
     pub fn new(run_dir: PathBuf, saved: Saved, forwarded: Vec<Forward>, table: Table) -> Self {
         RealServers {
             run_dir,
@@ -70,7 +72,8 @@ impl RealServers {
         }
     }
 
-    /// Manages the servers of the definition in force. `continued` if this agent has just continued the last one's incarnation.
+    /// Starts managing the real servers of the active configuration. `continued` is true if this agent has just resumed
+    /// the previous agent's incarnation.
     pub fn follow(
         &mut self,
         context: &Context,
@@ -112,7 +115,7 @@ impl RealServers {
         }
     }
 
-    /// Waits for the next report of the thread; for ever without real servers.
+    /// Waits for the next update from the worker thread. Never completes if there are no real servers.
     pub async fn news(&mut self) -> Option<Update> {
         match &mut self.worker {
             Some((_, news)) => news.recv().await,
@@ -120,7 +123,8 @@ impl RealServers {
         }
     }
 
-    /// Takes a report of the thread. Returns the services, each with the reason why this host cannot forward it, if there is one.
+    /// Processes an update from the worker thread. Returns each service along with the reason, if any, why this host
+    /// cannot forward it.
     pub fn take(&mut self, news: Option<Update>, events: &Events) -> Result<Vec<(String, Option<String>)>> {
         let news =
             news.ok_or_else(|| Failure::failed("the real server monitoring thread exited unexpectedly"))?;
@@ -134,12 +138,13 @@ impl RealServers {
         Ok(news.ill.into_iter().collect())
     }
 
-    /// Returns the servers of a service, as this host sees them.
+    /// Returns the real servers of a service, as seen by this host.
     pub fn of(&self, service: &str) -> Servers {
         self.told.get(service).cloned().unwrap_or_default()
     }
 
-    /// Returns these servers with the parts of the other living `hosts`, and the hosts whose part is missing.
+    /// Returns a service's real servers with the counts of the other live `hosts` included, and the hosts whose counts
+    /// are missing.
     pub fn of_cluster(&self, service: &str, hosts: &[&str]) -> (Servers, Vec<String>) {
         let (mut servers, now) = (self.of(service), clock::now());
         if servers.listed.is_empty() {
@@ -151,12 +156,12 @@ impl RealServers {
         (servers, self.others.silent(now, hosts.iter().copied()))
     }
 
-    /// Notes the part of another director.
+    /// Records the counts reported by another director.
     pub fn shares(&mut self, from: &str, shares: Vec<Share>) {
         self.others.heard(clock::now(), from, shares);
     }
 
-    /// Carries out an operator's command on this host, and sends it to the others at once.
+    /// Applies an operator command on this host. The change is then sent to the other hosts immediately.
     pub fn change(&mut self, context: &Context, request: BackendRequest) -> Result<String> {
         let with_backends: Vec<_> =
             context.definition.services.iter().filter(|s| s.backends.is_some()).collect();
@@ -206,7 +211,7 @@ impl RealServers {
         Ok(said)
     }
 
-    /// Takes the changes known to another host.
+    /// Merges the runtime changes received from another host.
     pub fn heard(&mut self, from: &str, changes: Changes) {
         if self.changes.merge(changes) {
             tracing::info!("received runtime changes to real servers from {from}");
@@ -214,27 +219,27 @@ impl RealServers {
         }
     }
 
-    /// Notes connections of another director whose servers the slots do not tell.
+    /// Records another director's pinned connections, whose servers cannot be derived from the slots.
     pub fn astray(&self, astray: Astray) {
         self.instruct(Instruction::Astray(astray));
     }
 
-    /// Returns the messages for the other directors, if their protocol has such messages.
+    /// Takes the queued messages, to be sent to the directors whose protocol version supports them.
     pub fn messages(&mut self) -> Vec<PeerMessage> {
         std::mem::take(&mut self.to_tell)
     }
 
-    /// Returns all changes, for the other hosts.
+    /// Returns a message containing all runtime changes, for the other hosts.
     pub fn message(&self) -> PeerMessage {
         PeerMessage::RealServers(self.changes.clone())
     }
 
-    /// Returns the time at which the next host gets all changes; `None` if there are none.
+    /// Returns when the changes are next due to be sent to a host, or `None` if there are no changes.
     pub fn due(&self) -> Option<Time> {
         (!self.changes.is_empty()).then_some(self.due)
     }
 
-    /// Returns the one of these hosts that is next to get all changes.
+    /// Returns the next host among `peers` to send the changes to.
     pub fn next(&mut self, mut peers: Vec<String>) -> Option<String> {
         self.due = clock::now() + TELL;
         peers.sort();

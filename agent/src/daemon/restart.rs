@@ -1,4 +1,4 @@
-//! A restart of the agent's program at an operator's request, from the check of the program to the moment when it takes over.
+//! In-place restart of the agent at an operator's request, from validating the new binary to executing it.
 
 use std::ffi::{OsStr, OsString};
 use std::io::ErrorKind;
@@ -20,25 +20,25 @@ use crate::control::messages::{VERSION, speaks_ours};
 use crate::control::server::Answer;
 use crate::util::error::{Failure, Result};
 
-/// Time for which a restart waits for moves to end.
+/// Maximum time that a restart waits for handovers to finish.
 const SETTLE: Duration = Duration::from_secs(3);
 
-/// Result of the check of the program, and the channel to the operator.
+/// Result of validating the binary, and the operator's reply channel.
 pub type Checked = (Result<()>, Answer);
 
-/// Restart that is under way, if any.
+/// State of the restart in progress, if any.
 #[derive(Default)]
 pub struct Restart {
-    /// Time until which the restart waits for moves, and the channel to the operator.
+    /// Deadline for handovers to finish, and the operator's reply channel.
     pub pending: Option<(Time, Answer)>,
-    /// Whether the lease was renewed in this step.
+    /// Whether the lease was renewed in this loop iteration.
     pub renewed: bool,
-    /// Checks of the program that are under way.
+    /// Binary validations in progress.
     pub checks: JoinSet<Checked>,
 }
 
 impl Restart {
-    /// Checks the program in a thread of its own.
+    /// Validates the binary on a separate thread.
     pub fn check(&mut self, context: &Context, answer: Answer) {
         let (program, file, gossip) =
             (context.program.clone(), context.file.clone(), context.host.gossip.ip());
@@ -46,7 +46,8 @@ impl Restart {
             .spawn_blocking(move || (ensure_has(gossip).and_then(|()| try_out(&program, &file)), answer));
     }
 
-    /// Schedules the restart for the end of all moves if the check succeeded, or refuses it.
+    /// If validation succeeded, schedules the restart for when all handovers have finished. Otherwise rejects the
+    /// request.
     pub fn decide(&mut self, now: Time, (result, answer): Checked) {
         match result {
             Ok(()) => self.pending = Some((now + SETTLE, answer)),
@@ -54,14 +55,15 @@ impl Restart {
         }
     }
 
-    /// Whether the restart is due at the end of a step: only with a fresh lease.
+    /// Returns whether to restart at the end of this loop iteration. A restart only happens right after a lease
+    /// renewal.
     pub fn is_due(&mut self, now: Time, settled: bool) -> bool {
         std::mem::take(&mut self.renewed)
             && self.pending.as_ref().is_some_and(|(until, _)| settled || now >= *until)
     }
 }
 
-/// Tells the operator why the program is not restarted.
+/// Replies to the operator with the reason why the restart was rejected.
 pub fn refuse(answer: Answer, why: Failure) {
     let said = format!("{why}; the current agent keeps running");
     let _ = answer.send(Err(match why.code() {
@@ -70,14 +72,14 @@ pub fn refuse(answer: Answer, why: Failure) {
     }));
 }
 
-/// Executes the program in place of this one, with the same host name: the machine may have another one by now. Returns only if
-/// that fails.
+/// Replaces this process with `program`. The host name is passed explicitly, because the machine's hostname may have
+/// changed. Returns only on failure.
 pub fn execute(program: &Path, host: &str) {
     let error = Command::new(program).args(as_host(std::env::args_os().skip(1).collect(), host)).exec();
     tracing::error!("cannot execute {}: {error}; the current agent keeps running", program.display());
 }
 
-/// Adds the host's name to an agent's arguments.
+/// Appends `--host` to the agent's arguments unless it is already present.
 fn as_host(mut arguments: Vec<OsString>, host: &str) -> Vec<OsString> {
     let names_it = |argument: &OsString| argument == "--host" || argument.as_bytes().starts_with(b"--host=");
     if !arguments.iter().any(names_it) {
@@ -86,8 +88,8 @@ fn as_host(mut arguments: Vec<OsString>, host: &str) -> Vec<OsString> {
     arguments
 }
 
-/// Closes the connections to netfilter that an earlier release left open when it executed this program. Call it before anything
-/// is opened.
+/// Closes netfilter sockets that an older release leaked when it executed this binary. Must be called before anything
+/// else is opened.
 pub fn close_inherited() {
     let descriptors = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
     let numbers: Vec<RawFd> = descriptors
@@ -95,19 +97,20 @@ pub fn close_inherited() {
         .filter(|fd| *fd > 2)
         .collect();
     for fd in numbers {
-        // SAFETY: nothing here closes it before this ends; what is not open any more is refused by the kernel.
+        // SAFETY: nothing closes the descriptor while it is borrowed, and if it is already closed the kernel just
+        // returns an error.
         let socket = unsafe { BorrowedFd::borrow_raw(fd) };
         let socket = SockRef::from(&socket);
         let netlink = socket.domain().is_ok_and(|domain| domain == Domain::from(libc::AF_NETLINK));
         if netlink && socket.protocol().is_ok_and(|p| p == Some(Protocol::from(libc::NETLINK_NETFILTER))) {
-            // SAFETY: nobody in this program has opened it.
+            // SAFETY: the descriptor was inherited, so nothing else in this process owns it.
             drop(unsafe { OwnedFd::from_raw_fd(fd) });
         }
     }
 }
 
-/// Fails if this machine has lost the address at which the other hosts reach this one: the next agent could not listen there, and
-/// would end.
+/// Returns an error if this machine no longer has its gossip address. The new agent would be unable to bind to it and
+/// would exit.
 pub fn ensure_has(gossip: IpAddr) -> Result<()> {
     match UdpSocket::bind((gossip, 0)) {
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => Err(failed!(
@@ -117,8 +120,9 @@ pub fn ensure_has(gossip: IpAddr) -> Result<()> {
     }
 }
 
-/// Tests a program before the restart. One that cannot read the definition would leave the kernel alone until its lease ends. One
-/// with another version of the protocol could not continue this incarnation, and its connections would break.
+/// Validates a binary before a restart. A binary that cannot read the configuration would leave the kernel unattended
+/// until the lease expires. A binary with a different protocol version could not resume this incarnation, which would
+/// break its connections.
 fn try_out(program: &Path, file: &Path) -> Result<()> {
     let name = program.display();
     let run = |arguments: &[&OsStr]| {
@@ -144,7 +148,7 @@ fn try_out(program: &Path, file: &Path) -> Result<()> {
     let output = run(&["check".as_ref(), file.as_os_str()])?;
     match output.status.success() {
         true => Ok(()),
-        // The same exit code as from `reload`.
+        // Use the same exit code as `reload`.
         false => Err(usage!(
             "the new binary {name} rejects the configuration {}: {}",
             file.display(),
@@ -158,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_program_is_told_which_host_it_is() {
+    fn restart_passes_host_argument() {
         let arguments = |text: &str| text.split(' ').map(OsString::from).collect::<Vec<_>>();
         for (before, after) in [
             ("run --config a.yaml", "run --config a.yaml --host ns1"),

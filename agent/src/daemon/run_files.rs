@@ -1,4 +1,4 @@
-//! The files of the run directory by which an agent that starts later in this boot goes on, and the recording.
+//! Files in the run directory that let a later agent resume within the same boot, and the recording file.
 
 use std::fs;
 use std::path::Path;
@@ -20,15 +20,15 @@ use crate::storage::recording::{Entry, Recorder};
 use crate::util::clock;
 use crate::util::error::Result;
 
-/// The definition in force, in the form that `onemac check` reads.
+/// The active configuration, in a format that `onemac check` can read.
 const IN_FORCE: &str = "definition.json";
-/// Hosts that were taken out of the definition and may still run.
+/// Hosts that have been removed from the configuration but may still be running.
 const LEAVING: &str = "leaving.json";
-/// The last applied definition, for hosts that were away.
+/// The last applied configuration, kept for hosts that were down at the time.
 const APPLIED: &str = "applied.json";
-/// The operator's decisions.
+/// Operator overrides (drains and weights).
 const DECIDED: &str = "operator.json";
-/// Key of the warning that these cannot be kept.
+/// Key of the warning raised when the operator overrides cannot be saved.
 const WARNING: &str = "decisions";
 
 /// The files that an agent keeps open.
@@ -39,7 +39,7 @@ pub struct RunFiles {
 }
 
 impl RunFiles {
-    /// Writes the inputs of the core to the recording, if there is one.
+    /// Writes the core's inputs to the recording, if recording is enabled.
     pub fn record(&mut self, agent: &mut Agent, context: &Context) {
         for (at, input) in agent.take_record() {
             if let Err(why) = self.recorder.note(Entry::Told(at, input)) {
@@ -52,7 +52,7 @@ impl RunFiles {
     }
 }
 
-/// Returns what the last agent knew of definitions.
+/// Loads the configuration state saved by the previous agent.
 pub fn kept(run_dir: &Path) -> Kept {
     Kept {
         name: checkpoint::definition(run_dir),
@@ -62,8 +62,8 @@ pub fn kept(run_dir: &Path) -> Kept {
     }
 }
 
-/// Chooses the next incarnation and stores it: the wall clock in milliseconds, or the last number plus one where the clock went
-/// back. If the clock is wrong after a boot, the peers correct the number.
+/// Picks and stores the next incarnation number. This is the wall clock time in milliseconds, or the previous number
+/// plus one if the clock has gone backwards. If the clock is wrong after a reboot, the peers correct the number.
 pub fn next_incarnation(run_dir: &Path) -> Result<u64> {
     let file = run_dir.join("incarnation");
     let last: u64 = files::read(&file).unwrap_or(0);
@@ -71,19 +71,19 @@ pub fn next_incarnation(run_dir: &Path) -> Result<u64> {
     files::write(&file, &next).map(|()| next).map_err(cannot!("write {}", file.display()))
 }
 
-/// Returns the operator's decisions since the last boot.
+/// Loads the operator overrides made since the last boot.
 pub fn decided(run_dir: &Path) -> Decided {
     load(run_dir, DECIDED)
 }
 
-/// Returns the definition of the agent that runs, or was killed.
+/// Returns the active configuration of the running or killed agent.
 pub fn in_force(run_dir: &Path) -> Option<Definition> {
     onemac_config::parse(IN_FORCE, &Remembered::<String>::load(run_dir, IN_FORCE).ok()?.value).ok()
 }
 
-/// Returns the definition of an agent that was killed, if the file has changed since. The next agent continues with it, so that
-/// connections stay, and then reads the file as `onemac reload` does. None if the file has changes that a running agent cannot
-/// make: then it is meant for an agent that starts.
+/// Returns the configuration of a killed agent if the config file has changed since then. The next agent resumes with
+/// it to preserve connections, and then reloads the file as `onemac reload` does. Returns `None` if the file has
+/// changes that cannot be applied by a reload, since those are intended for a fresh start.
 pub fn of_killed_agent(run_dir: &Path, host: Option<&str>, file: &Result<Definition>) -> Option<Definition> {
     let definition = in_force(run_dir)?;
     let me = &setup::pick_host(&definition, host).ok()?.name;
@@ -92,7 +92,7 @@ pub fn of_killed_agent(run_dir: &Path, host: Option<&str>, file: &Result<Definit
     file.as_ref().ok().is_none_or(is_reloadable).then_some(definition)
 }
 
-/// Stores the agent's definitions and its operator's decisions, as far as they have changed.
+/// Saves the agent's configuration state and the operator overrides, if they have changed.
 pub fn keep(agent: &Agent, context: &Context) {
     let (dir, kept) = (&context.run_dir, agent.definitions.kept());
     let stored = store(dir, IN_FORCE, agent.definitions.in_force().to_yaml())
@@ -107,7 +107,7 @@ pub fn keep(agent: &Agent, context: &Context) {
     keep_decided(agent, context);
 }
 
-/// Stores the operator's decisions, if they have changed.
+/// Saves the operator overrides, if they have changed.
 pub fn keep_decided(agent: &Agent, context: &Context) {
     let failed = store(&context.run_dir, DECIDED, agent.decided()).err();
     let what = failed
@@ -115,8 +115,8 @@ pub fn keep_decided(agent: &Agent, context: &Context) {
     context.warnings.set(WARNING, what, "free space in the run directory, then repeat the command");
 }
 
-/// Removes the files that describe the kernel's state, when it has none any more: the next agent starts with its file. `all`: the
-/// operator's decisions too.
+/// Removes the files that describe the kernel state once that state has been torn down, so that the next agent starts
+/// from its config file. If `all` is set, the operator overrides are removed too.
 pub fn remove(run_dir: &Path, all: bool) {
     let decisions = [DECIDED, APPLIED].into_iter().filter(|_| all);
     for name in [checkpoint::FILE, IN_FORCE].into_iter().chain(decisions) {
@@ -145,7 +145,7 @@ fn store<T: Default + PartialEq + Serialize + DeserializeOwned>(
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_incarnation_grows_even_if_the_clock_does_not() {
+    fn incarnation_increases_when_clock_goes_backwards() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let future = u64::MAX / 2;

@@ -1,4 +1,4 @@
-//! A change of the secret, for the daemon: whether a new file is acceptable, and the steps that remain.
+//! Secret rotation in the daemon: checks whether a new secret file is safe to load, and reports the remaining steps.
 
 use std::collections::HashMap;
 
@@ -11,7 +11,7 @@ use crate::gossip::auth::PeerSecrets;
 use crate::observe::conditions::{Condition, RotationStage};
 use crate::util::error::Result;
 
-/// Secrets that a living host uses and accepts.
+/// The secrets that a live host uses and accepts.
 struct Peer<'a> {
     name: &'a str,
     speaks: PeerSecrets,
@@ -24,7 +24,7 @@ impl Peer<'_> {
     }
 }
 
-/// Reads the secret file again; an error if this host cannot change to it without harm.
+/// Rereads the secret file. Returns an error if this host cannot safely switch to it.
 pub fn reread(context: &Context, status: &Status, speaks: &HashMap<String, PeerSecrets>) -> Result<Secrets> {
     let path = context.secret_path();
     let secrets = Secrets::load(&path)?;
@@ -50,7 +50,7 @@ pub fn reread(context: &Context, status: &Status, speaks: &HashMap<String, PeerS
     Ok(secrets)
 }
 
-/// Describes the secrets that are accepted from now on.
+/// Describes which secrets are now accepted.
 pub fn accepted(secrets: &Secrets) -> String {
     match secrets.ids()[..] {
         [first, second] => format!("secrets {first} and {second} are accepted"),
@@ -58,7 +58,7 @@ pub fn accepted(secrets: &Secrets) -> String {
     }
 }
 
-/// Describes the progress of a change of the secret, and the next step.
+/// Describes the progress of a secret rotation and the next step.
 pub fn problem(context: &Context, status: &Status, speaks: &HashMap<String, PeerSecrets>) -> Option<Problem> {
     let me = &context.host.name;
     let dead = status.hosts.iter().filter(|h| h.name != *me && !h.alive);
@@ -74,8 +74,8 @@ fn living<'a>(status: &'a Status, me: &str, speaks: &HashMap<String, PeerSecrets
     others.map(peer).collect()
 }
 
-/// Returns the living hosts with which this one would have no secret in common, or that still use another one with it. For a host
-/// with unknown secrets, all present ones must stay.
+/// Returns the live hosts that would be cut off, because they would share no secret with this host or are still sending
+/// with one that it would drop. A host whose secrets are unknown is safe only if all current secrets are kept.
 fn cut_off<'a>(before: &[SecretId], ours: &[SecretId], living: &[Peer<'a>]) -> Vec<&'a str> {
     let common = |peer: &Peer<'_>| match peer.speaks.last {
         Some(last) => ours.contains(&last),
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_would_not_be_heard_or_would_not_hear_is_named() {
+    fn lists_hosts_that_would_be_cut_off() {
         let living = [peer("a", 1, &[2, 1]), peer("b", 1, &[1]), peer("c", 2, &[2, 1]), peer("d", 1, &[])];
         let [one, two, both] = [&[id(1)][..], &[id(2)], &[id(2), id(1)]];
         assert!(cut_off(one, both, &living).is_empty());
@@ -137,14 +137,14 @@ mod tests {
         assert_eq!(cut_off(both, one, &living), ["c"]);
         assert!(cut_off(both, two, &[peer("c", 2, &[2])]).is_empty());
         assert!(cut_off(one, two, &[]).is_empty());
-        // A host whose messages come only through others.
+        // A host whose messages only arrive indirectly, through other hosts.
         let unknown = || Peer { name: "e", speaks: PeerSecrets::default() };
         assert!(cut_off(one, both, &[unknown()]).is_empty());
         assert_eq!(cut_off(both, two, &[unknown()]), ["e"]);
     }
 
     #[test]
-    fn each_stage_says_what_to_do_next() {
+    fn each_rotation_stage_reports_next_step() {
         let told = |ours: &[u8], living: &[Peer<'_>], dead: &[&str]| {
             let ours: Vec<_> = ours.iter().map(|&n| id(n)).collect();
             let stage = stage(&ours, living, dead.iter().map(ToString::to_string).collect())?;
@@ -156,7 +156,7 @@ mod tests {
             let told = told.unwrap();
             words.iter().for_each(|word| assert!(told.contains(word), "{word}: {told}"));
         };
-        // First only another host has the new secret, then only this one.
+        // First only another host has the new secret, and then only this host has it.
         says(
             told(&[1], &[peer("a", 1, &[2, 1]), peer("b", 1, &[1])], &[]),
             &["copy the secret file from a to key on this host"],
@@ -170,7 +170,7 @@ mod tests {
             told(&[2, 1], &[peer("a", 2, &[2, 1]), peer("b", 2, &[2])], &["c"]),
             &["all running hosts use 02020202", "keygen --drop key", "also copy it to c (currently down)"],
         );
-        // This host has dropped the old secret, another one has not.
+        // This host has dropped the old secret, but another host has not.
         says(told(&[2], &[peer("a", 2, &[2, 1])], &[]), &["copy key from this host to a"]);
     }
 }

@@ -1,4 +1,4 @@
-//! Signals from an operator or a supervisor to an agent.
+//! Handles signals sent to the agent by an operator or a supervisor.
 
 use std::time::Duration;
 
@@ -7,20 +7,21 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::util::error::Result;
 
-/// Time within which two signals to end count as one: a supervisor and a process group often send the same signal twice.
+/// Two termination signals within this time count as one, because the same signal often arrives twice, from the
+/// supervisor and through the process group.
 const SAME_SIGNAL: Duration = Duration::from_millis(500);
 
-/// Signals that an agent acts on.
+/// The signals that the agent handles.
 pub struct Signals {
-    /// SIGTERM and SIGINT, on which the agent leaves the cluster in order.
+    /// SIGTERM and SIGINT, which make the agent leave the cluster gracefully.
     pub terminate: Signal,
     pub interrupt: Signal,
-    /// SIGHUP, on which the agent reads the definition again.
+    /// SIGHUP, which makes the agent reload the configuration.
     pub hangup: Signal,
 }
 
 impl Signals {
-    /// Catches the signals from now on.
+    /// Installs the signal handlers.
     pub fn open() -> Result<Self> {
         let open = |kind| signal(kind).map_err(cannot!("watch for signals"));
         Ok(Signals {
@@ -31,23 +32,24 @@ impl Signals {
     }
 }
 
-/// Meaning of a signal to end.
+/// How to interpret a termination signal.
 #[derive(Debug, PartialEq, Eq)]
 pub enum End {
-    /// The host begins to leave.
+    /// The first signal, which starts a graceful shutdown.
     First,
-    /// The first signal, sent twice.
+    /// A duplicate of the first signal.
     Same,
-    /// The agent ends at once.
+    /// A second signal, which makes the agent exit immediately.
     Second,
 }
 
-/// Time of the signal on which the host began to leave.
+/// Remembers when the signal that started the shutdown arrived.
 #[derive(Default)]
 pub struct Ends(Option<Time>);
 
 impl Ends {
-    /// Notes a signal to end. `leaves` is false if the operator has asked this host to stay since the last one.
+    /// Records a termination signal. `leaves` is false if the operator has cancelled the shutdown since the previous
+    /// signal.
     pub fn note(&mut self, now: Time, leaves: bool) -> End {
         match self.0.filter(|_| leaves) {
             Some(at) if now.since(at) < SAME_SIGNAL => End::Same,
@@ -65,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_later_signal_to_a_leaving_host_is_a_second_one() {
+    fn second_signal_counts_only_after_delay_while_leaving() {
         let mut ends = Ends::default();
         let mut at = |ms, leaves| ends.note(Time::from_millis(ms), leaves);
         assert_eq!([at(1000, true), at(1499, true), at(1500, true)], [End::First, End::Same, End::Second]);

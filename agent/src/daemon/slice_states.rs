@@ -1,4 +1,5 @@
-//! Conversion of slice states between the core and the rules. The kernel's side knows only the latter.
+//! Converts slice states between the core's representation and that of the rules. The kernel layer only uses the
+//! latter.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +9,8 @@ use onemac_rules::{MacAddr, Service, SliceState};
 
 use crate::config::setup;
 
-/// Returns all services of a definition, with the slice states that the core wants. No packet can be relayed to a host with an
-/// unknown MAC address: such a slice is closed to all but its connections.
+/// Returns all configured services with the slice states that the core requests. Packets cannot be relayed to a host
+/// whose MAC address is unknown, so such a slice accepts only its existing connections.
 pub fn services(
     definition: &Definition,
     states: &SliceStates,
@@ -39,8 +40,8 @@ fn state(held: &ServiceSlices, slice: u32, mac_of: &dyn Fn(&str) -> Option<[u8; 
     }
 }
 
-/// Returns the states that an earlier run left in the kernel, for the core of an agent that takes over. The target of a relayed
-/// slice is no longer known: such a slice is closed to all but its connections.
+/// Converts the slice states that a previous run left in the kernel for the core of a resuming agent. The target of a
+/// relayed slice is no longer known, so such a slice accepts only its existing connections.
 pub fn for_core(services: &BTreeMap<String, BTreeMap<u32, SliceState>>) -> SliceStates {
     let mut states = SliceStates::new();
     for (name, slices) in services {
@@ -67,7 +68,7 @@ mod tests {
     const RULES: &str = include_str!("../../../rules/src/wanted/service.rs");
     const PAGE: &str = include_str!("../../../docs/ruleset.md");
 
-    /// Returns the names of the variants of the enum `SliceState` in a source file.
+    /// Returns the variant names of the `SliceState` enum in a source file.
     fn states(source: &str) -> Vec<String> {
         let body = source.split_once("pub enum SliceState").unwrap().1.split_once("\n}").unwrap().0;
         let variants =
@@ -79,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn the_manual_has_every_slice_state_of_the_core_and_of_the_rules() {
+    fn docs_list_every_slice_state() {
         let mut told: Vec<String> = PAGE
             .lines()
             .filter_map(|line| Some(line.strip_prefix("| *")?.split_once("* |")?.0.to_owned()))

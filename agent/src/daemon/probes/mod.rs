@@ -1,9 +1,10 @@
-//! Delivery probes: this host sends some as a client would, and notes which hosts' probes arrive. The core decides what follows.
+//! Delivery probes. This host sends probes the way a client would, and records which hosts' probes arrive. The core
+//! decides how to react.
 //!
-//! A probe leaves as a frame on the service device. It arrives at an ordinary socket of the shared address, after the whole path
-//! of a client's packet: the switch, the rules of onemac, reverse-path checks, the host's firewall. Where none arrives, counters
-//! in the kernel's rules tell how far probes have come (`onemac_rules::Probed`): a firewall that drops them by their port proves
-//! nothing about clients.
+//! A probe is sent as a raw frame on the service interface and received on an ordinary socket bound to the VIP, so it
+//! takes the same path as a client packet: the switch, onemac's rules, reverse-path checks and the host firewall. If no
+//! probes arrive, counters in the kernel rules show how far they got (`onemac_rules::Probed`). This matters because a
+//! firewall that drops the probe port says nothing about client traffic.
 
 pub mod answers;
 mod reachability;
@@ -37,35 +38,36 @@ use crate::kernel::netfilter::{Netfilter, Traces};
 use crate::kernel::packet::PacketSocket;
 use crate::kernel::{Kernel, PathState};
 
-/// Interval of reading the probes that have come.
+/// Interval at which received probes are read.
 const TURN: Duration = Duration::from_millis(200);
-/// Interval of reading the kernel's counters, while probes do not arrive.
+/// Interval at which the kernel counters are read while probes are not arriving.
 const ASK: Duration = Duration::from_millis(200);
-/// Least time between the last probe that arrived and one seen by the kernel, for the latter to be a different one.
+/// A probe seen by the kernel must be at least this much later than the last received probe to count as a different
+/// one.
 const LATER: Duration = Duration::from_millis(150);
-/// Precision of the kernel's times of probes.
+/// Resolution of the kernel's probe timestamps.
 const TICK: Duration = Duration::from_millis(20);
 
-/// Every so many probes one has the device's largest size, as answers to clients may. Where only such frames get lost, that is a
-/// part of all probes ([`seen::Loss`]), and no silence.
+/// Every Nth probe is padded to the interface's MTU, since replies to clients can be that large. If only large frames
+/// are dropped, this shows up as partial loss ([`seen::Loss`]) rather than as a total failure.
 const LARGE_EVERY: u32 = 4;
 
-/// Time and result of the last reading of the kernel's counters.
+/// Time and result of the last read of the kernel counters.
 type Answer = (Time, Traces);
 
-/// Probes of this host, and its knowledge of the others'.
+/// Sends this host's probes and tracks those received from other hosts.
 pub struct Probes {
     seen: Seen,
     sockets: Sockets,
     own: Own,
     wire: Option<PacketSocket>,
-    /// Part of the definition for which the fields above were made.
+    /// The configuration values that the fields above were built for.
     of: Of,
-    /// MAC addresses of the hosts, from which the rules accept probes.
+    /// MAC addresses of the hosts whose probes the rules accept.
     from: BTreeSet<MacAddr>,
     next_turn: Time,
     next_probe: Time,
-    /// Number of rounds of probes that were sent.
+    /// Number of probe rounds sent so far.
     rounds: u32,
     asked: Option<(Time, oneshot::Receiver<Option<Traces>>)>,
     answer: Option<Answer>,
@@ -76,7 +78,7 @@ pub struct Probes {
 }
 
 impl Probes {
-    /// Creates the state before the first probe.
+    /// Creates the initial state, before any probe has been sent.
     pub fn new(now: Time, context: &Context) -> Self {
         let of = Of::new(&context.definition);
         Probes {
@@ -98,18 +100,18 @@ impl Probes {
         }
     }
 
-    /// Returns the time since a host's last probe.
+    /// Returns the time since the last probe from `host`.
     pub fn age(&self, now: Time, host: &str, version: IpVersion) -> Option<Duration> {
         self.seen.age(now, host, version)
     }
 
-    /// Returns when the next probe is due that no heartbeat would wake the loop for.
+    /// Returns the next probe deadline for which a heartbeat would not wake the event loop anyway.
     pub fn due(&self, context: &Context, agent: &Agent) -> Option<Time> {
         let turn = (context.definition.timing.heartbeat > TURN / 2).then_some(self.next_turn);
         turn.into_iter().chain(agent.reachability.due()).min()
     }
 
-    /// Sends the probes that are due and reads those that have come. Returns inputs for the core. Never waits.
+    /// Sends the probes that are due and reads the received ones. Returns inputs for the core. Never blocks.
     pub fn turn(
         &mut self,
         now: Time,
@@ -120,7 +122,7 @@ impl Probes {
     ) -> Vec<Input> {
         let Self { answers, own, seen, .. } = self;
         own.follow(now, &path.name);
-        // First, so that a host whose probes resume after a standstill has its answers already.
+        // Run this first, so that when a host's probes resume after a stall, its replies have already been processed.
         let mut inputs = answers.turn(&Here { now, context, agent, path, own, seen });
         inputs.extend(self.look_for_probes(now, context, agent, path, kernel));
         inputs
@@ -143,7 +145,8 @@ impl Probes {
             (self.seen, self.sockets) = (of.seen(now), Sockets::default());
             self.of = of;
         }
-        // Without a packet path no probe can arrive; the repaired host must not count as blind for that.
+        // No probes can arrive while the packet path is down. Reset the history so that this is not treated as a
+        // delivery failure after the path is repaired.
         if !path.up && !node.is_blind() {
             self.seen = self.of.seen(now);
         }
@@ -162,7 +165,7 @@ impl Probes {
         }
         self.tell_loss(&context.warnings);
         if now >= self.next_probe {
-            // Missed probes are not made up for.
+            // Do not send extra probes to catch up on missed rounds.
             self.next_probe = (self.next_probe + self.seen.interval).max(now + self.seen.interval / 2);
             self.send(now, context, node, path);
         }
@@ -180,7 +183,7 @@ impl Probes {
 
     fn send(&mut self, now: Time, context: &Context, node: &Node, path: &PathState) {
         if self.wire.as_ref().is_none_or(|wire| !wire.is_on(path.index)) {
-            // No protocol: the socket only sends.
+            // Use protocol 0, because the socket is only used for sending.
             self.wire = PacketSocket::open(path.index, 0).ok();
         }
         let Some(wire) = &self.wire else { return };
@@ -201,16 +204,17 @@ impl Probes {
             };
             let macs = (path.mac, context.definition.mac.octets());
             let frame = probe::frame(macs, from, *to, *port, &probe.sign(&context.secrets.keys()));
-            // A full queue or a device that is down loses this probe for the others, as it should.
+            // Ignore errors. If the queue is full or the interface is down, the other hosts should see this probe as
+            // lost.
             let _ = frame.map(|mut frame| {
-                // The receiver cuts off what follows the packet.
+                // Pad the frame. The receiver discards everything after the IP packet.
                 frame.resize(frame.len().max(size), 0);
                 wire.send(&frame)
             });
         }
     }
 
-    /// Returns the hosts whose probes do not come, and how far these get; none until that is known.
+    /// Returns the hosts whose probes are not arriving and how far those probes get, or `None` until that is known.
     fn look(
         &mut self,
         now: Time,
@@ -226,10 +230,10 @@ impl Probes {
             versions.iter().copied().filter(|version| self.seen.misses_all(now, *version)).collect();
         let since = versions.iter().map(|version| self.seen.newest(*version)).min().unwrap_or(now);
         let silent = !alive.is_empty() && now.since(since) >= self.seen.silence() - self.of.lease / 2;
-        // Tracing begins and ends with a transaction, so it waits until probes are certainly overdue.
+        // Starting and stopping a trace each take a transaction, so wait until probes are definitely overdue.
         let overdue = silent && now.since(since) >= self.seen.interval + TURN * 2;
         self.ask(now, silent || !missed.is_empty(), overdue || !missed.is_empty(), netfilter);
-        // Of two hosts, only clients' frames tell which one is unreachable.
+        // With only two hosts, client frames are the only way to determine which one is unreachable.
         let in_doubt = alive.len() == 1 && (silent || !missed.is_empty() || node.is_missed());
         self.tap.follow(now, in_doubt, path, context.definition.mac.octets());
         let arrival = match missed.is_empty() {
@@ -238,7 +242,7 @@ impl Probes {
                 let answer = self.answer?;
                 let lost = |version: &IpVersion| lost(&self.seen, *version, answer, self.tap.arrival(now));
                 let lost: Vec<Arrival> = missed.iter().map(lost).collect::<Option<_>>()?;
-                // The worst result counts.
+                // Use the worst result.
                 lost.into_iter().min_by_key(|arrival| match arrival {
                     Arrival::Dropped => 0,
                     Arrival::Filtered => 2,
@@ -249,7 +253,7 @@ impl Probes {
         Some(Sight { unseen, arrival })
     }
 
-    /// Reads the kernel's counters of probes regularly, for as long as `wanted`.
+    /// Polls the kernel's probe counters for as long as `wanted` is true.
     fn ask(&mut self, now: Time, wanted: bool, trace: bool, netfilter: &Netfilter) {
         if let Some((at, answer)) = &mut self.asked {
             match answer.try_recv() {
@@ -269,8 +273,8 @@ impl Probes {
     }
 }
 
-/// Returns the place at which the probes of an IP version are lost; none while the last one has come before they were traced.
-/// `by_tap` is the result if none comes to the device.
+/// Returns where the probes of an IP version are being lost, or `None` if the last one arrived before tracing started.
+/// `by_tap` is the result to use if no probes reach the interface.
 fn lost(seen: &Seen, version: IpVersion, (asked, traces): Answer, by_tap: Arrival) -> Option<Arrival> {
     let Probed { device, input } = traces.probed[usize::from(version == IpVersion::V6)];
     let last = seen.newest(version) + LATER;
@@ -283,7 +287,7 @@ fn lost(seen: &Seen, version: IpVersion, (asked, traces): Answer, by_tap: Arriva
     }
 }
 
-/// Part of the definition on which probes depend.
+/// The configuration values that probes depend on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Of {
     vips: Vec<IpAddr>,
@@ -304,7 +308,7 @@ impl Of {
         }
     }
 
-    /// Creates the state without any received probe.
+    /// Creates an empty history of received probes.
     fn seen(&self, now: Time) -> Seen {
         Seen::new(now, self.hosts, versions(&self.vips).len(), self.lease)
     }
@@ -314,7 +318,7 @@ fn version_of(address: &IpAddr) -> IpVersion {
     if address.is_ipv4() { IpVersion::V4 } else { IpVersion::V6 }
 }
 
-/// Returns the IP versions of the shared addresses.
+/// Returns the IP versions used by the VIPs.
 fn versions(vips: &[IpAddr]) -> Vec<IpVersion> {
     let has = |version: &IpVersion| vips.iter().any(|vip| version_of(vip) == *version);
     IpVersion::BOTH.into_iter().filter(has).collect()
@@ -324,10 +328,10 @@ fn versions(vips: &[IpAddr]) -> Vec<IpVersion> {
 mod tests {
     use super::*;
 
-    /// A probe that came before the input rules were traced says nothing about them: a firewall may drop probes alone, and the
-    /// host must keep its slices then.
+    /// A probe that arrived before the input rules were traced says nothing about those rules. A firewall may be
+    /// dropping only the probes, in which case the host must keep its slices.
     #[test]
-    fn only_a_traced_probe_counts_as_dropped() {
+    fn only_traced_probes_count_as_dropped() {
         let ms = Duration::from_millis;
         let seen = Seen::new(Time::from_millis(10_000), 2, 1, ms(800));
         let lost = |device: Option<u64>, input: Option<u64>, traced_for| {

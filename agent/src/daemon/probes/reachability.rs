@@ -1,4 +1,5 @@
-//! Carries out the agent's reachability probes ([`onemac_decisions::reachability`]): sends them, and passes on what arrives.
+//! I/O for the agent's reachability probes ([`onemac_decisions::reachability`]): sends the probes and forwards received
+//! frames to the agent.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -28,12 +29,12 @@ const UPDATE: Duration = Duration::from_millis(100);
 pub(super) struct Prober {
     neighbours: Neighbours,
     next_update: Time,
-    /// Socket for clients' frames, open only while the agent asks for them.
+    /// Socket for client frames, open only while the agent needs them.
     clients: Option<PacketSocket>,
 }
 
 impl Probes {
-    /// Passes replies and clients' frames to the agent, and sends the probes that are due. Never waits.
+    /// Passes replies and client frames to the agent, and sends the probes that are due. Never blocks.
     pub fn check_reachability(
         &mut self,
         now: Time,
@@ -90,7 +91,7 @@ impl Probes {
         self.prober.next_update = now + UPDATE;
         let mut routers = targets::routers(definition, kernel.way_back.next_hops());
         let mut neighbours = Vec::new();
-        // Neighbours serve only the self-check, which a cluster of one host never needs.
+        // Neighbours are only used for the self-check, which a single-host cluster never needs.
         if definition.hosts.len() > 1 && agent.reachability.needs_neighbours() {
             self.prober.neighbours.refresh(now, &path.name);
             neighbours = self.prober.neighbours.outside(definition, agent);

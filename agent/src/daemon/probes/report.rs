@@ -1,4 +1,4 @@
-//! Results of the probes, for operators.
+//! Reports probe results to operators.
 
 use std::collections::BTreeMap;
 
@@ -11,17 +11,18 @@ use super::seen::Loss;
 use crate::control::messages::{Problem, Sees};
 use crate::observe::warnings::Warnings;
 
-/// Key of the warning about packets that get lost now and then.
+/// Key of the warning about intermittent packet loss.
 const LOSS: &str = "loss";
 
 impl Probes {
-    /// Returns the time since a host's last probe, in milliseconds.
+    /// Returns the time since the last probe from `host`, in milliseconds.
     pub fn seen_ms(&self, now: Time, host: &str) -> PerVersion<Option<u64>> {
         let ms = |version| self.age(now, host, version).map(|age| age.as_millis() as u64);
         PerVersion { v4: ms(IpVersion::V4), v6: ms(IpVersion::V6) }
     }
 
-    /// Returns which hosts receive whose probes: from their reports, and for `me` from this host's own knowledge.
+    /// Returns which hosts receive probes from which others. The row for `me` uses local data, and the other rows come
+    /// from the hosts' reports.
     pub fn sees(&self, now: Time, core: &Status, me: &str) -> BTreeMap<String, BTreeMap<String, Sees>> {
         let versions = super::versions(&self.of.vips);
         let sees = |by: &HostStatus, of: &HostStatus| {
@@ -42,7 +43,7 @@ impl Probes {
         core.hosts.iter().map(row).collect()
     }
 
-    /// Returns the problems of hosts that clients do not reach, or may not reach.
+    /// Returns problems for hosts that are not, or may not be, receiving client traffic.
     pub fn problems(&self, core: &Status) -> Vec<Problem> {
         let port = self.of.port;
         let alive = || core.hosts.iter().filter(|host| host.alive);
@@ -51,7 +52,7 @@ impl Probes {
             lost && alive().all(|of| of.name == by.name || !by.report.sight.sees(&of.name, version))
         };
         let nobody_is_reached = |version: &IpVersion| alive().all(|by| sees_nobody(by, *version));
-        // In that case no host counts as blind.
+        // If no host receives probes, no individual host is marked as having a delivery failure.
         let nobody = alive().nth(1).is_some() && super::versions(&self.of.vips).iter().any(nobody_is_reached);
         let nobody = nobody.then(|| {
             let what =
@@ -61,7 +62,7 @@ impl Probes {
                  VIP's IP version on the VIP interface";
             Problem::new(what, advice).kind("unreached").urgent_if(true)
         });
-        // A switch that has learnt the address's port sends everything there.
+        // A switch that has learned the cluster MAC on one port sends all traffic to that port.
         let mut reached = alive().filter(|host| !host.report.blind);
         let alone = match (reached.next(), reached.next()) {
             (Some(one), None) if alive().count() > 2 => Some(&one.name),
@@ -107,9 +108,9 @@ impl Probes {
         alive().filter_map(problem).chain(nobody).collect()
     }
 
-    /// Warns of packets that get lost now and then: gossip does not suffer, but clients do.
+    /// Warns about intermittent packet loss, which gossip tolerates but which affects clients.
     pub(super) fn tell_loss(&self, warnings: &Warnings) {
-        // With a slower heartbeat probes leave less often than expected, and none count as lost.
+        // With a slower heartbeat, probes are sent less often than expected, so do not count any as lost.
         let loss = self.seen.loss().filter(|_| self.of.heartbeat < self.seen.interval);
         let where_to_look =
             "the cable, the switch port (including its MTU) and the NIC error counters (`ip -s link`)";

@@ -1,4 +1,5 @@
-//! Delivery probes received from each host, and those missed. Pure: the time is an argument.
+//! Tracks which delivery probes from each host were received and which were missed. This module is pure: the current
+//! time is passed as an argument.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,28 +9,31 @@ use onemac_core::time::Time;
 
 use crate::gossip::probe::Probe;
 
-/// Limit of probe packets that a host sends and receives in a second, in a cluster of any size.
+/// Maximum number of probe packets that a host sends and receives per second, regardless of cluster size.
 const PER_SECOND: u32 = 20;
-/// Least interval of a host's probes; a small cluster needs no shorter one.
+/// Minimum interval between a host's probes. Small clusters do not need to probe more often.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
-/// Time without any host's probe that counts as a fault; a lease, if that is longer.
+/// How long probes from all hosts must be missing to count as a fault. The lease is used instead if it is longer.
 const SILENCE: Duration = Duration::from_millis(800);
-/// Time without a turn after which this host counts as having stood still; half a lease, if that is longer.
+/// Gap between ticks after which this host is considered to have stalled. Half the lease is used instead if it is
+/// longer.
 const STOOD: Duration = Duration::from_millis(400);
-/// Time by which a probe may take longer than the last one of its sender, in milliseconds.
+/// Maximum extra delay of a probe compared with the sender's previous probe, in milliseconds.
 const LATE_MS: u64 = 2000;
-/// Limit of probes that count as missed at once, after a host was stopped.
+/// Maximum number of probes counted as missed in one gap, such as after a host was suspended.
 const GAP_MAX: u64 = 3;
-/// Limit of a host's probes that count as lost at once: more are missing after it has stood still.
+/// Maximum number of a host's probes counted as lost in one gap. Longer gaps occur when the host has stalled.
 const LOST_AT_ONCE: u64 = 2;
-/// Lost probes among the last 32 of a host that are no fault, and those up to which a fault is over.
+/// Thresholds for lost probes among a host's last 32. A fault is raised above the first, and cleared at or below the
+/// second.
 const LOST: u32 = 7;
 const LOST_STILL: u32 = 3;
-/// Received probes among the last 32 below which all count as missing, and from which they count as received again.
+/// Thresholds for received probes among the last 32. Below the first, all probes are treated as missing until the count
+/// reaches the second.
 const TOO_FEW: u32 = 16;
 const ENOUGH: u32 = 24;
 
-/// Last probe of a host.
+/// The last probe received from a host.
 #[derive(Clone, Copy, Debug)]
 struct Last {
     at: Time,
@@ -39,11 +43,11 @@ struct Last {
 }
 
 impl Last {
-    /// Returns how many probes were sent between this one and `next`, if their numbers tell. The time alone does not: an agent
-    /// that is busy or restarts sends none.
+    /// Returns how many probes were sent between this one and `next`, if both have sequence numbers. Elapsed time alone
+    /// is not enough, because a busy or restarting agent sends no probes.
     fn sent_before(&self, next: &Probe) -> Option<u64> {
         let (last, next) = (self.number?, next.number?);
-        // A restarted agent counts anew.
+        // Sequence numbers start over when the agent restarts.
         let last = if next > last { last } else { 0 };
         Some((next - last).saturating_sub(1).into())
     }
@@ -51,49 +55,49 @@ impl Last {
 
 #[derive(Debug)]
 struct Known {
-    /// Time since which the host lives and its probes are expected.
+    /// Time since which the host has been alive and is expected to send probes.
     since: Time,
     last: PerVersion<Option<Last>>,
-    /// The last 32 probes, of both IP versions: a bit each, set if the probe came.
+    /// Bitmap of the last 32 probes across both IP versions. A bit is set if the probe arrived.
     came: u32,
     /// Whether too many of them are missing.
     is_lossy: bool,
 }
 
-/// Place where probes get lost now and then.
+/// Location of intermittent probe loss.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// On their way to this host, whoever sends them.
+    /// On the path to this host, regardless of the sender.
     Here,
-    /// On their way from these hosts.
+    /// On the path from these hosts.
     From(Vec<String>),
 }
 
-/// Probes of one IP version from all hosts together.
+/// Probe history for one IP version, aggregated over all hosts.
 #[derive(Clone, Copy, Debug)]
 struct Together {
     newest: Option<Time>,
-    /// The last 32 probes: a bit each, set if the probe came.
+    /// Bitmap of the last 32 probes. A bit is set if the probe arrived.
     came: u32,
     too_few: bool,
 }
 
-/// Probes that a host has received from the others.
+/// History of the probes that this host has received from other hosts.
 #[derive(Debug)]
 pub struct Seen {
-    /// Interval of a host's probes.
+    /// Interval between a host's probes.
     pub interval: Duration,
     lease: Duration,
-    /// Time since which any probes are expected.
+    /// Time since which probes have been expected from at least one host.
     since: Time,
-    /// Time of the last call of [`Self::meet`].
+    /// Time of the last call to [`Self::meet`].
     met: Time,
     known: BTreeMap<String, Known>,
     together: PerVersion<Together>,
 }
 
 impl Seen {
-    /// Creates the state for a cluster of this many hosts, with addresses of this many IP versions.
+    /// Creates the state for a cluster with the given number of hosts and of IP versions among its VIPs.
     pub fn new(now: Time, hosts: usize, versions: usize, lease: Duration) -> Self {
         let packets = (hosts * versions) as u32;
         let interval = (Duration::from_secs(1) * packets / PER_SECOND).max(INTERVAL_MIN);
@@ -102,8 +106,8 @@ impl Seen {
         Seen { interval, lease, since: now, met: now, known: BTreeMap::new(), together }
     }
 
-    /// Sets the living hosts. Called regularly: a long gap means that this host stood still, perhaps with its neighbours, so that
-    /// no silence counts.
+    /// Updates the set of live hosts. This must be called regularly. A long gap between calls means that this host
+    /// stalled, possibly along with its neighbours, so probes missed during the gap are not counted.
     pub fn meet(&mut self, now: Time, alive: &[&str]) {
         let stood = now.since(std::mem::replace(&mut self.met, now));
         if stood >= STOOD.max(self.lease / 2) {
@@ -125,7 +129,7 @@ impl Seen {
         }
     }
 
-    /// Moves all times on by this much.
+    /// Shifts all timestamps forward by `by`.
     fn put_off(&mut self, by: Duration) {
         let later = |at: Time| at + by;
         self.since = later(self.since);
@@ -143,7 +147,8 @@ impl Seen {
         }
     }
 
-    /// Notes a probe. `incarnation` is its sender's by its reports. False if the probe is forged or old.
+    /// Records a probe. `incarnation` is the sender's incarnation according to its reports. Returns false if the probe
+    /// is forged or stale.
     pub fn take(&mut self, now: Time, probe: &Probe, incarnation: Option<u64>) -> bool {
         let version = if probe.v6 { IpVersion::V6 } else { IpVersion::V4 };
         let Some(known) = self.known.get_mut(&probe.host).filter(|_| incarnation == Some(probe.incarnation))
@@ -178,29 +183,30 @@ impl Seen {
         true
     }
 
-    /// Returns the time since a host's last probe.
+    /// Returns the time since the last probe from `host`.
     pub fn age(&self, now: Time, host: &str, version: IpVersion) -> Option<Duration> {
         let last = (*self.known.get(host)?.last.of(version))?;
         Some(now.since(last.at))
     }
 
-    /// Returns the time of the last probe of an IP version, or that from which this host expects one.
+    /// Returns the time of the last probe of an IP version, or the time at which this host started expecting probes if
+    /// that is later.
     pub fn newest(&self, version: IpVersion) -> Time {
         self.together.of(version).newest.unwrap_or_default().max(self.since)
     }
 
-    /// Returns the time for which all probes may be missing.
+    /// Returns how long all probes may be missing before it counts as a fault.
     pub fn silence(&self) -> Duration {
         self.lease.max(SILENCE).max(self.interval * 5 / 4)
     }
 
-    /// Whether no probes of an IP version come, or hardly any.
+    /// Returns whether all, or almost all, probes of an IP version are missing.
     pub fn misses_all(&self, now: Time, version: IpVersion) -> bool {
         let silent = now.since(self.newest(version)) >= self.silence();
         !self.known.is_empty() && (silent || self.together.of(version).too_few)
     }
 
-    /// Returns where probes get lost, if more do than by accident.
+    /// Returns where probes are being lost, if the loss is more than occasional.
     pub fn loss(&self) -> Option<Loss> {
         let lossy = self.known.iter().filter(|(_, known)| known.is_lossy);
         let lossy: Vec<String> = lossy.map(|(host, _)| host.clone()).collect();
@@ -212,7 +218,7 @@ impl Seen {
         }
     }
 
-    /// Returns the living hosts whose probes do not come, for the IP versions of the shared addresses.
+    /// Returns the live hosts whose probes are not arriving, for each IP version used by the VIPs.
     pub fn unseen(&self, now: Time, versions: &[IpVersion]) -> BTreeMap<String, PerVersion<bool>> {
         let mut unseen: BTreeMap<String, PerVersion<bool>> = BTreeMap::new();
         for version in versions {
@@ -249,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_sends_and_receives_no_more_for_being_one_of_many() {
+    fn probe_rate_is_bounded_for_any_cluster_size() {
         for hosts in [2, 3, 4, 16, 255] {
             for versions in [1, 2] {
                 let interval = Seen::new(at(0), hosts, versions, LEASE).interval;
@@ -260,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_silent_is_missed_and_all_are_where_nobody_is_heard() {
+    fn detects_missing_probes_per_host_and_overall() {
         let mut seen = three_hosts();
         let interval = seen.interval.as_millis() as u64;
         let mut now = 0;
@@ -281,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_stood_still_heard_no_silence() {
+    fn ignores_probes_missed_during_local_stall() {
         let mut seen = three_hosts();
         let looks = |from: u64, to: u64| (from..=to).step_by(200);
         let missed = |seen: &Seen, now| !seen.unseen(at(now), &[IpVersion::V4]).is_empty();
@@ -298,14 +304,14 @@ mod tests {
     }
 
     #[test]
-    fn who_looks_rarely_by_design_hears_silence() {
+    fn slow_ticks_with_long_lease_are_not_a_stall() {
         let mut seen = Seen::new(at(0), 3, 2, Duration::from_secs(5));
         (0..6).for_each(|second| seen.meet(at(second * 1000), &["b", "c"]));
         assert!(seen.misses_all(at(5000), IpVersion::V4));
     }
 
     #[test]
-    fn what_was_recorded_is_no_news() {
+    fn rejects_replayed_probes() {
         let mut seen = three_hosts();
         assert!(seen.take(at(0), &probe("b", 1000), Some(7)));
         assert!(!seen.take(at(10), &probe("b", 1000), Some(7)), "it is the same");
@@ -317,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_whose_probes_get_lost_is_told_from_one_that_loses_them() {
+    fn distinguishes_sender_loss_from_receiver_loss() {
         let mut seen = three_hosts();
         let interval = seen.interval.as_millis() as u64;
         let mut run = |numbers: std::ops::Range<u64>, lossy: &[&str]| {
@@ -335,8 +341,8 @@ mod tests {
     }
 
     #[test]
-    fn probes_that_were_not_sent_are_not_lost() {
-        // Every third interval brings a probe, with these numbers.
+    fn unsent_probes_do_not_count_as_lost() {
+        // One probe arrives every third interval, with its sequence number given by `number`.
         let loss = |number: fn(u32) -> Option<u32>| {
             let mut seen = three_hosts();
             for n in 1..50 {
@@ -352,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn where_most_are_lost_all_count_as_lost() {
+    fn heavy_loss_counts_as_total_loss() {
         let mut seen = three_hosts();
         let interval = seen.interval.as_millis() as u64;
         let mut run = |from: u64, every: u64| {

@@ -1,4 +1,4 @@
-//! Sockets that receive probes, and addresses that send them.
+//! Sockets for receiving probes, and source addresses for sending them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,19 +18,21 @@ use crate::gossip::probe::Probe;
 use crate::kernel::addresses;
 use crate::observe::warnings::Warnings;
 
-/// Key of the warning that a socket cannot be opened.
+/// Key of the warning raised when a socket cannot be opened.
 const WARNING: &str = "probes";
-/// Time after which a failed attempt to open a socket is repeated.
+/// Delay before retrying after a socket could not be opened.
 const AGAIN: Duration = Duration::from_secs(1);
-/// Limit of probes read in one turn: more than all hosts send between two turns; the rest waits for the next.
+/// Maximum number of probes read per tick. This is more than all hosts send between two ticks, and any excess is read
+/// on the next tick.
 const READ_MAX: usize = 64;
-/// Length of an Ethernet header, and limit of the packet behind it: a loopback or virtual device may take more than any wire.
+/// Length of an Ethernet header, and maximum payload size. The cap is needed because a loopback or virtual interface
+/// can have a larger MTU than any physical link.
 const ETHERNET: usize = 14;
 const FRAME_MAX: usize = 9000;
-/// Interval of reading the host's own addresses.
+/// Interval at which the host's own addresses are refreshed.
 const ADDRESSES: Duration = Duration::from_secs(10);
 
-/// Sockets for the first shared address of each IP version.
+/// Sockets bound to the first VIP of each IP version.
 #[derive(Default)]
 pub(super) struct Sockets {
     open: BTreeMap<SocketAddr, UdpSocket>,
@@ -38,7 +40,7 @@ pub(super) struct Sockets {
 }
 
 impl Sockets {
-    /// Opens the missing sockets.
+    /// Opens any sockets that are not open yet.
     pub(super) fn open(&mut self, now: Time, vips: &[IpAddr], port: u16, warnings: &Warnings) {
         if now < self.next_try {
             return;
@@ -67,7 +69,7 @@ impl Sockets {
         }
     }
 
-    /// Returns the waiting probes.
+    /// Reads and returns the queued probes.
     pub(super) fn read(&self, keys: &[Key]) -> Vec<Probe> {
         let mut probes = Vec::new();
         let mut buffer = [0; 512];
@@ -87,7 +89,7 @@ impl Sockets {
     }
 }
 
-/// Opens a socket for an address that may come and go with the shared device.
+/// Binds a socket to an address that may appear and disappear along with the VIP interface.
 fn listen(at: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(at), Type::DGRAM, None)?;
     match at {
@@ -109,10 +111,10 @@ fn subnets_of(interfaces: [&str; 2]) -> Vec<IpNet> {
         .collect()
 }
 
-/// Own addresses of the host on the service device.
+/// The host's own addresses on the service interface.
 #[derive(Default)]
 pub(super) struct Own {
-    /// The addresses, and the largest packet of the device in bytes; 0 if that is unknown.
+    /// The addresses, and the interface's MTU in bytes (0 if unknown).
     found: Arc<Mutex<(PerVersion<Vec<IpAddr>>, usize)>>,
     /// The subnets of the interface and of the VIPs.
     subnets: Arc<Mutex<Vec<IpNet>>>,
@@ -121,7 +123,7 @@ pub(super) struct Own {
 }
 
 impl Own {
-    /// Reads the addresses now and then, on another thread: the kernel may delay the answer.
+    /// Periodically refreshes the addresses. This runs on another thread because the kernel may be slow to respond.
     pub(super) fn follow(&mut self, now: Time, device: &str) {
         if now < self.next && self.of == device {
             return;
@@ -137,8 +139,8 @@ impl Own {
             v6.sort_by_key(|address| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local()));
             let (found, mtu) = &mut *found.lock();
             *mtu = read.and_then(|text| text.trim().parse().ok()).unwrap_or(0);
-            // A host that loses its address goes on sending from it: the others would take missing probes for a fault of the
-            // path.
+            // Keep sending from an address even after it is removed. Otherwise the other hosts would mistake the
+            // missing probes for a network fault.
             for (found, addresses) in [(&mut found.v4, v4), (&mut found.v6, v6)] {
                 if !addresses.is_empty() {
                     *found = addresses;
@@ -147,18 +149,18 @@ impl Own {
         });
     }
 
-    /// Whether an address belongs to a neighbour, and not to a client beyond a router.
+    /// Returns whether an address belongs to an on-link neighbour rather than a client behind a router.
     pub(super) fn is_on_link(&self, address: IpAddr) -> bool {
         self.subnets.lock().iter().any(|subnet| subnet.contains(&address))
     }
 
-    /// Returns the size of the device's largest frame, without a VLAN tag; 0 if it is unknown.
+    /// Returns the interface's maximum frame size, excluding any VLAN tag, or 0 if it is unknown.
     pub(super) fn frame_size(&self) -> usize {
         let mtu = self.found.lock().1;
         if mtu > 0 { mtu.min(FRAME_MAX) + ETHERNET } else { 0 }
     }
 
-    /// Returns an address that is no shared one.
+    /// Returns a local address of the given IP version that is not a VIP.
     pub(super) fn address(&self, version: IpVersion, vips: &[IpAddr]) -> Option<IpAddr> {
         self.found.lock().0.of(version).iter().find(|address| !vips.contains(address)).copied()
     }

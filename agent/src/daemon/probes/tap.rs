@@ -1,5 +1,5 @@
-//! A tap on the service device that looks for clients' frames to the cluster MAC. It is open only while two hosts do not receive
-//! each other's probes: it costs time for each frame.
+//! A tap on the service interface that watches for client frames sent to the cluster MAC. It adds overhead to every
+//! frame, so it is only open while two hosts are not receiving each other's probes.
 
 use std::time::Duration;
 
@@ -15,20 +15,20 @@ use crate::kernel::PathState;
 use crate::kernel::packet::PacketSocket;
 use crate::kernel::packet_filter::{REQUEST, SOLICITATION, arp_or_icmpv6, is, load, take};
 
-/// Time without a client's frame after which none are expected.
+/// Time without client frames after which the tap concludes that none are arriving.
 const NOTHING: Duration = Duration::from_millis(500);
-/// Time after which clients may have gone.
+/// How long a client frame counts as evidence that clients are still reaching this host.
 const CLIENTS: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(super) struct Tap {
     open: Option<(PacketSocket, Time)>,
-    /// Time of the last frame of a client.
+    /// Time at which the last client frame arrived.
     clients: Option<Time>,
 }
 
 impl Tap {
-    /// Opens the tap while it is wanted, and reads the frames that have come.
+    /// Opens or closes the tap according to `wanted`, and reads any received frames.
     pub(super) fn follow(&mut self, now: Time, wanted: bool, path: &PathState, cluster_mac: [u8; 6]) {
         if !wanted || self.open.as_ref().is_some_and(|(tap, _)| !tap.is_on(path.index)) {
             *self = Tap::default();
@@ -47,7 +47,7 @@ impl Tap {
         }
     }
 
-    /// Returns the kind of frames that have come.
+    /// Returns what kind of traffic has been arriving.
     pub(super) fn arrival(&self, now: Time) -> Arrival {
         match &self.open {
             Some(_) if self.clients.is_some_and(|at| now.since(at) < CLIENTS) => Arrival::Clients,
@@ -65,7 +65,7 @@ pub(super) fn open_with_requests(index: u32, cluster_mac: [u8; 6]) -> std::io::R
     PacketSocket::open_for(index, libc::ETH_P_ALL as u16, &program)
 }
 
-/// Filter that takes the beginning of each incoming frame to a MAC address.
+/// Returns a filter that captures the start of every incoming frame addressed to `mac`.
 fn frames_to(mac: [u8; 6]) -> [SockFilter; 8] {
     let [a, b, c, d, e, f] = mac;
     [

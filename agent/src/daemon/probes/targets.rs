@@ -1,4 +1,4 @@
-//! Finds the machines that reachability probes can go to: routers and neighbours that are not part of the cluster.
+//! Finds targets for reachability probes: routers and neighbours that are not part of the cluster.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 /// Interval at which the kernel's ARP table is read while neighbours are needed.
 const REFRESH: Duration = Duration::from_secs(1);
-/// Maximum number of neighbours that are tried.
+/// Maximum number of neighbours to probe.
 const NEIGHBOURS_MAX: usize = 8;
 
 /// An entry of the kernel's ARP table.
@@ -25,7 +25,7 @@ pub(super) struct Neighbours {
 }
 
 impl Neighbours {
-    /// Rereads the ARP table if that is due, on another thread because the table may be large.
+    /// Rereads the ARP table if a refresh is due. This runs on another thread because the table may be large.
     pub(super) fn refresh(&mut self, now: Time, interface: &str) {
         if now < self.next_refresh {
             return;
@@ -34,7 +34,7 @@ impl Neighbours {
         let (entries, interface) = (Arc::clone(&self.entries), interface.to_owned());
         tokio::task::spawn_blocking(move || {
             let table = std::fs::read_to_string("/proc/net/arp").unwrap_or_default();
-            // Clients of the VIPs are neighbours on the interface that has the VIPs.
+            // On-link clients of the VIPs appear as neighbours of the VIP interface.
             *entries.lock() = parse(&table, [&interface, &crate::config::instance::names().shared]);
         });
     }
@@ -53,8 +53,8 @@ pub(super) fn is_host(definition: &Definition, node: &Node, mac: [u8; 6]) -> boo
     definition.hosts.iter().any(|host| node.mac_of(&host.name) == Some(mac))
 }
 
-/// Whether an address is a host's, a real server's or a VIP. Such a machine may fail together with a host, or sit behind the same
-/// broken link, so its replies say nothing about the path to the clients.
+/// Returns whether an address belongs to a host or a real server, or is a VIP. Such a machine may fail together with a
+/// host, or sit behind the same broken link, so its replies say nothing about the path to the clients.
 fn is_member(definition: &Definition, address: IpAddr) -> bool {
     let backends = definition.services.iter().filter_map(|service| service.backends.as_ref());
     let mut servers = backends.flat_map(|backends| &backends.servers);
@@ -63,7 +63,7 @@ fn is_member(definition: &Definition, address: IpAddr) -> bool {
         || servers.any(|server| server.address == ServerAddress::Ip(address))
 }
 
-/// Returns the next hops that are not part of the cluster, each once.
+/// Returns the next hops that are not part of the cluster, without duplicates.
 pub(super) fn routers(definition: &Definition, mut next_hops: Vec<IpAddr>) -> Vec<IpAddr> {
     next_hops.retain(|address| !is_member(definition, *address));
     next_hops.sort_unstable();
