@@ -1,19 +1,19 @@
-//! One host of the cluster: its inputs, its decisions and its actions.
+//! The state machine of one cluster host, with its inputs, decisions and actions.
 //!
-//! The rules, in the order of their weight (docs/safety.md argues why they are safe):
+//! It follows these rules, in order of importance (docs/safety.md explains why they are safe):
 //!
-//! 1. A new incarnation sends nothing before its kernel accepts no new flows. It accepts nothing before it has heard the
-//!    peers or has waited for an expiry.
-//! 2. A slice is acquired only when every living host computes with the same view, has answered our
-//!    entry into it and cannot have given us up meanwhile, and no host that may be alive claims it.
-//! 3. A slice is released in the kernel first and then in the report.
-//! 4. The lease runs from a heartbeat that every living peer that counts (see `lease`) has answered.
-//! 5. A lease that has run out is never renewed: its host rejoins as a new incarnation.
+//! 1. A new incarnation sends nothing until its kernel has stopped accepting new flows. It accepts nothing until it has
+//!    heard from its peers or has waited for one expiry period.
+//! 2. A slice is acquired only when every live host uses the same view, has acknowledged that we entered it and cannot
+//!    have declared us down since, and no host that may be alive claims the slice.
+//! 3. A slice is released first in the kernel and then in the report.
+//! 4. The lease starts at a heartbeat that every relevant live peer (see `lease`) has acknowledged.
+//! 5. An expired lease is never renewed. The host rejoins as a new incarnation instead.
 //!
-//! `membership` keeps the peers, `agreement` the view; `handover` moves slices, `connections` and `orphans` care for their
-//! connections; `lease` limits how long the kernel may go on by itself, `policy` what a part of a cluster may do; `sight` judges
-//! whether clients reach this host. This file holds the state, takes the inputs, returns the actions, and has the phases of an
-//! incarnation.
+//! `membership` tracks the peers and `agreement` maintains the view. `handover` moves slices, while `connections` and
+//! `orphans` manage their connections. `lease` limits how long the kernel may keep serving on its own, and `policy`
+//! defines what each side of a partition may do. `sight` determines whether client traffic reaches this host. This file
+//! holds the state, dispatches inputs, returns actions and implements the phases of an incarnation.
 
 mod admin;
 mod agreement;
@@ -82,42 +82,45 @@ use crate::slices::SliceSet;
 use crate::time::{Time, Timing};
 use crate::view::{Cluster, DefinitionId, View};
 
-/// Number of times that a host makes way for another machine of its own name; after these it waits and reports the conflict
-/// until that machine has gone. A host whose clock went back may hear of several earlier incarnations of its own.
+/// Number of times a host yields to another machine with the same name. After that, it waits and reports the conflict
+/// until the other machine is down. The limit allows for a host whose clock jumped backwards, which may hear of several
+/// of its own earlier incarnations.
 const NAME_CONFLICTS_MAX: u32 = 8;
 
-/// Time between two [`Input::Unauthenticated`] for one host; callers need not give more.
+/// Interval between [`Input::Unauthenticated`] inputs for one host. Callers do not need to send them more often.
 pub const UNAUTHENTICATED_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Number of hosts above which a cluster is large: what all hosts send at once may be more than each can read in time.
+/// Number of hosts above which a cluster is considered large. In a large cluster, a host may be unable to keep up if
+/// all hosts send at once.
 pub const LARGE: usize = 16;
 
-/// Divisor of the heartbeat interval: a heartbeat that is due within this part goes out when another host is heard.
+/// A heartbeat that is due within `1 / EARLY` of the heartbeat interval is sent early when a report arrives from
+/// another host.
 const EARLY: u32 = 4;
 
-/// Default time limit for the connections that remain after their slices have moved.
+/// Default timeout for connections that remain after their slices have moved.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The phases of an incarnation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 enum Phase {
-    /// The kernel is being emptied; no report has been sent yet.
+    /// The kernel's slices are being cleared, and no report has been sent yet.
     #[default]
     Starting,
-    /// Listening since `since`; time that the host slept through moves that on.
+    /// The host has been listening since `since`, which is advanced by any time spent stalled.
     Joining { since: Time },
-    /// Owning its share of the slices.
+    /// The host owns its share of the slices.
     Serving,
-    /// Handing its slices over.
+    /// The host is handing over its slices.
     Leaving(Leave),
-    /// Has left.
+    /// The host has left the cluster.
     Left,
 }
 
-/// The decisions of one host. See the module's description for the rules.
+/// The state machine of one host. See the module documentation for its rules.
 ///
-/// It can be cloned and serialised, for the exploration of all ways on from a state (`test-env/explore`). The default is only
-/// for [`Node::start`] to fill in.
+/// It can be cloned and serialised so that `test-env/explore` can explore all successors of a state. The `Default`
+/// value is only meant to be filled in by [`Node::start`].
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Node {
     me: String,
@@ -130,95 +133,98 @@ pub struct Node {
     phase: Phase,
     hold: Option<HoldReason>,
     name_conflicts: u32,
-    /// The last report in our name that is not ours, and its arrival.
+    /// The stamp and arrival time of the last report that another machine sent under our name.
     namesake: Option<(Stamp, Time)>,
 
     peers: BTreeMap<String, Peer>,
-    /// Facts that other hosts add to their reports.
+    /// Additional fields that other hosts attach to their reports.
     more: BTreeMap<String, More>,
     extras: BTreeMap<String, Extras>,
-    /// Hosts of this cluster that our definition does not name.
+    /// Hosts in this cluster that are not listed in our config.
     outsiders: BTreeMap<String, Outsider>,
-    /// This agent has served since the link came up, so it has heard all living hosts.
+    /// Whether this agent has served since the link came up, which implies that it has heard from all live hosts.
     has_served: bool,
-    /// The last agent has crashed and this one has not served yet: other hosts' agents may have crashed as well.
+    /// Whether the previous agent crashed and this one has not served yet. Agents on other hosts may have crashed as
+    /// well.
     follows_crash: bool,
     unauthenticated: BTreeMap<String, OtherSecret>,
-    /// Configured hosts that serve with another secret, with the time when that was last heard.
+    /// Configured hosts that are serving with a different secret, and when that was last observed.
     serve_apart: BTreeMap<String, Time>,
-    /// The machine that answers for a shared address, while this host joins.
+    /// The MAC address of a machine that replies to probes for a VIP while this host is joining.
     answered_by: Option<[u8; 6]>,
     foreign: BTreeMap<String, Foreign>,
-    /// Start of the time in which only listening keeps us from serving.
+    /// The time since which only the listening period has kept us from serving.
     candidate_since: Option<Time>,
     link_up: bool,
     view: Option<View>,
-    /// When the service device last received another host's frame; time that we slept through moves it on.
+    /// When the service interface last received a frame from another host. This is advanced by any time spent stalled.
     ears: Time,
-    /// No frame has been received in this incarnation.
+    /// Whether no frame has been received in this incarnation.
     deaf: bool,
-    /// An input of the view has changed.
+    /// Whether the view must be recomputed because one of its inputs changed.
     view_stale: bool,
-    /// The number of our first report that carries `view`.
+    /// Sequence number of our first report that carries `view`.
     view_seq: u64,
-    /// The number of our first report in the present run of views with all hosts.
+    /// Sequence number of our first report in the current run of views that contain all hosts.
     whole_seq: u64,
-    /// The number of our last report before the last heartbeat; only the computation of tables depends on it.
+    /// Sequence number of our last report before the latest heartbeat. It only affects when tables are computed.
     #[serde(skip)]
     before_beat: u64,
     agreed: bool,
     #[serde(skip)]
     tables: Tables,
 
-    /// Upper bound of the slices that the kernel holds.
+    /// An upper bound on the slices that the kernel holds.
     held: SliceStates,
-    /// Slices that the kernel certainly accepts when another host relays them: a lower bound.
+    /// A lower bound on the slices that the kernel accepts when another host relays them.
     ready: Claims,
     pending: Option<Pending>,
     change_id: u64,
     retry_at: Option<Time>,
-    /// The kernel refused a change, so its state is unknown and the next change is sent in any case.
+    /// Whether the kernel rejected a change. Its state is then unknown, so the next change is sent unconditionally.
     refused: bool,
-    /// An input of the hand-over has changed.
+    /// Whether the handover must be re-evaluated because one of its inputs changed.
     moves_stale: bool,
-    /// Time limit for new owners to get ready for slices that we hand over.
+    /// Deadline for new owners to become ready for the slices that we are handing over.
     patient_until: Option<Time>,
-    /// Slices that we relay and that another host has claimed since: we do not decide about them any more.
+    /// Slices that we relay and that another host has since claimed. We make no further decisions about them.
     handed: Claims,
-    /// End of the relay of the `handed` slices.
+    /// When to stop relaying the `handed` slices.
     relay_until: Option<Time>,
     connections: Connections,
     orphans: Orphans,
     drained: BTreeSet<String>,
-    /// The services whose health check fails here, each with the reason.
+    /// The services whose health check is failing on this host, with the reason for each.
     ill: BTreeMap<String, String>,
-    /// The services of `mode: single` without `preempt` that this host holds.
+    /// The `mode: single` services without `preempt` that this host holds.
     holds: BTreeSet<String>,
-    /// Delivery probes that arrive here.
+    /// The delivery probes that reach this host.
     sight: Sight,
-    /// Whether clients reach this host, judged by `sight`. Not serialised: it has times in it, and the exploration has no probes.
+    /// Whether client traffic reaches this host, based on `sight`. This is not serialised because it contains
+    /// timestamps and state exploration does not use probes.
     #[serde(skip)]
     seeing: Health,
-    /// This host's findings on the service wire.
+    /// This host's probe results for the service network.
     findings: Findings,
-    /// Whether this host has been free of trouble for long enough.
+    /// Tracks whether this host has had no connectivity problems for long enough.
     soundness: Health,
-    /// Whether machines outside the cluster answer this host; `None` if that does not matter or is unknown.
+    /// Whether machines outside the cluster reply to this host, or `None` if that is irrelevant or unknown.
     answered: Option<bool>,
-    /// The last view that all its hosts agreed on.
+    /// The latest view that all of its members agreed on.
     consensus: Option<View>,
-    /// When a majority was last heard.
+    /// When this host was last in contact with a majority.
     majority_heard: Time,
-    /// When this agent last ran late.
+    /// When this agent was last stalled.
     #[serde(skip)]
     slept: Option<Time>,
     staged: Option<Box<Staged>>,
-    /// The definition by which we served before this one, and when we left it; kept for an expiry.
+    /// The config that we previously served with, and when we switched away from it. This is kept for one expiry
+    /// period.
     left_definition: Option<(DefinitionId, Time)>,
-    /// Until when the member list of the checkpoint that this agent resumed from may be outdated.
+    /// The time until which the member list of the checkpoint that this agent resumed from may be outdated.
     checkpoint_unproven_until: Option<Time>,
     saved_checkpoint: Option<Box<Checkpoint>>,
-    /// Checkpoint for an agent that comes back after a leave in which no host took over.
+    /// The checkpoint for an agent that comes back after a leave in which no host took over.
     left_behind: Option<Box<Checkpoint>>,
 
     lease: lease::Lease,
@@ -232,19 +238,19 @@ pub struct Node {
 }
 
 impl Node {
-    /// A host that starts now on a machine that has never run one, with [`Partition::Serve`].
+    /// Creates a node that uses [`Partition::Serve`], for a machine that has never run an agent.
     pub fn new(me: &str, cluster: Cluster, timing: Timing, incarnation: u64, now: Time) -> Self {
         let services = cluster.service_names().cloned().collect();
         let follow = Follow { services, drain_timeout: DRAIN_TIMEOUT, ..Follow::default() };
         Self::start(Start { host: me.into(), cluster, timing, follow, incarnation, ..Start::default() }, now)
     }
 
-    /// A host that starts now.
+    /// Creates a node that starts at `now`.
     pub fn start(start: Start, now: Time) -> Self {
         let Start { host: me, mac, cluster, timing, partition, follow, incarnation, mut leftover, .. } =
             start;
         for held in leftover.values_mut() {
-            // Only the last agent knew the contents of the lists.
+            // The contents of the connection lists were lost with the previous agent.
             held.heir = SliceSet::new();
             held.listed.clear();
         }
@@ -281,7 +287,7 @@ impl Node {
         node
     }
 
-    /// Leaves out one rule from now on. Call it right after the node was made.
+    /// Disables one protocol rule. Call this immediately after creating the node.
     #[cfg(feature = "mutations")]
     pub fn break_rule(&mut self, rule: Mutation) {
         self.mutation = Some(rule);
@@ -290,7 +296,7 @@ impl Node {
         }
     }
 
-    /// Whether a rule is left out; only ever in a simulation.
+    /// Returns whether a rule is disabled, which is only possible in a simulation.
     #[cfg_attr(not(feature = "mutations"), allow(clippy::unused_self))]
     fn broken(&self, _rule: Broken) -> bool {
         #[cfg(feature = "mutations")]
@@ -299,16 +305,16 @@ impl Node {
         false
     }
 
-    /// Takes one input at `now`, which must not run backwards.
+    /// Processes one input at time `now`, which must never decrease.
     pub fn handle(&mut self, now: Time, input: Input) {
         let gap = now.since(self.last_step);
         self.guard(now, gap);
-        // These only store a value; the next step draws the conclusions.
+        // These inputs only store a value, which the next step acts on.
         match input {
             Input::Frame if !self.deaf => return self.ears = now,
             Input::Renewed { until } => return self.lease.renewed(until),
             Input::Sent { at } => return self.lease.sent(at),
-            // The report that came with it follows as the next input.
+            // The report that carried these fields follows as the next input.
             Input::More { host, more } => {
                 self.view_stale |= self.speaks(&host) != more.speaks;
                 return drop(self.more.insert(host, more));
@@ -358,12 +364,12 @@ impl Node {
         self.flush_outbox();
     }
 
-    /// The next thing to do, in order; `None` when all is done until the next input.
+    /// Returns the next action to execute, or `None` if there is nothing to do until the next input.
     pub fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
-    /// When to feed [`Input::Tick`] if nothing happens before.
+    /// Returns when to pass in [`Input::Tick`] if no other input arrives first.
     pub fn next_deadline(&self) -> Time {
         let phase = match self.phase {
             Phase::Joining { since } => Some(since + self.listening()),
@@ -372,7 +378,7 @@ impl Node {
             Phase::Starting | Phase::Serving => None,
         };
         let (silence, expiry) = (self.timing.silence(), self.expiry());
-        // A peer that falls silent bounds the lease no more, and is gone later.
+        // A silent peer first stops limiting the lease and is later declared down.
         let peers = self.peers.values().filter(|p| p.alive);
         let peers = peers.flat_map(|p| [p.heard + silence, p.heard + expiry]);
         let may_be_deaf = self.serves() && self.peers.values().any(|p| p.alive);
@@ -381,17 +387,19 @@ impl Node {
         let alone = Some(self.may_decide_alone_at());
         let moves = [self.retry_at, self.patient_until, self.relay_until, lists, ends, alone];
         let all = [phase, self.lease_end(), deaf].into_iter().chain(moves).flatten().chain(peers);
-        // An overdue deadline waits for the next input or heartbeat.
+        // Deadlines that have already passed are handled on the next input or heartbeat.
         all.filter(|&t| t > self.last_step).fold(self.next_heartbeat, Time::min)
     }
 
-    /// The number of this incarnation.
+    /// Returns the current incarnation number.
     pub fn incarnation(&self) -> u64 {
         self.stamp.incarnation
     }
 
-    /// Without its link a host reaches no client, and it would believe itself alone if it came back before it hears
-    /// the others. So it gives everything up, and joins anew when the link is back.
+    /// Handles a link state change by releasing all slices and rejoining once the link is up.
+    ///
+    /// A host without a link cannot reach any clients. If it kept serving when the link came back, it would believe
+    /// that it was alone until it heard from its peers.
     fn link(&mut self, now: Time, up: bool) {
         if self.link_up == up {
             return;
@@ -405,24 +413,25 @@ impl Node {
         }
     }
 
-    /// Starts over if the lease has run out: another host may be taking over at this moment.
+    /// Rejoins if the lease has expired, because another host may already be taking over.
     fn guard(&mut self, now: Time, gap: Duration) {
         if !self.lease_lapsed(now) || self.broken(Broken::NoGuards) {
             return;
         }
         let why = match self.lease.granted {
             _ if gap >= self.timing.lease => Event::Stalled { gap_ms: gap.as_millis() as u64 },
-            // The kernel's lease ends a little before the one that it was asked for.
+            // The kernel's lease expires slightly earlier than requested.
             Some(until) if until > now + self.timing.heartbeat => Event::Unrenewed,
             _ => Event::LeaseLapsed,
         };
-        // An agent that ran late itself does not know how late the answers were.
+        // An agent that was stalled itself cannot tell how late the acknowledgements were.
         let was_awake = self.slept.is_none_or(|at| now.since(at) > self.timing.lease);
-        // The lease also ends when the others have died, perhaps while the last agent ran: that is no trouble of this host.
+        // The lease also expires when the peers have failed, possibly while the previous agent was running. That is not
+        // a connectivity problem on this host.
         let is_heard =
             |p: &Peer| p.alive && p.answered.is_some() && now.since(p.heard) < self.timing.silence();
         let hears = self.peers.values().any(is_heard);
-        // Nor is it if a majority answers promptly, and some of it is on probation.
+        // Nor is this host at fault if a majority acknowledges promptly but some of its hosts are on probation.
         let waits = self.partition == Partition::Majority && !self.wants_answers(now);
         if why == Event::LeaseLapsed && was_awake && hears && !waits && gap < self.timing.silence() {
             self.was_in_trouble(now);
@@ -431,7 +440,7 @@ impl Node {
         self.start_over(now);
     }
 
-    /// Ends this incarnation at once and begins another one; a host that was leaving has then left.
+    /// Ends this incarnation immediately and starts a new one. A host that was leaving stops instead.
     fn start_over(&mut self, now: Time) {
         match self.phase {
             Phase::Leaving(leave) if !leave.returns() => self.stop(),
@@ -439,8 +448,10 @@ impl Node {
         }
     }
 
-    /// Starts an incarnation: empties the kernel of all but connections, which wait for a lease of the new incarnation;
-    /// forgets the peers, sends no report yet.
+    /// Starts a new incarnation and resets the peer state, without sending a report yet.
+    ///
+    /// Everything is removed from the kernel except established connections, which resume once the new incarnation has
+    /// a lease.
     fn begin(&mut self, now: Time, incarnation: u64) {
         let incarnation = if self.broken(Broken::NoIncarnations) { 0 } else { incarnation };
         self.stamp = Stamp { incarnation, seq: 0 };
@@ -467,14 +478,16 @@ impl Node {
         self.note(Event::Started { incarnation });
     }
 
-    /// Whether the next heartbeat goes out with this step: it is due, or will be within a quarter when another host is heard.
-    /// So the heartbeats of all hosts come together, and a host can read them together.
+    /// Returns whether to send a heartbeat in this step.
+    ///
+    /// A heartbeat is sent when it is due, or up to a quarter of an interval early when a report arrives from another
+    /// host. This aligns the heartbeats of all hosts, so that each host can read them in one batch.
     fn may_beat(&self, now: Time, hears: bool) -> bool {
         let early = if hears { self.timing.heartbeat / EARLY } else { Duration::ZERO };
         now + early >= self.next_heartbeat
     }
 
-    /// Draws all conclusions from the time and the present state.
+    /// Advances the state machine based on the current time and state.
     fn step(&mut self, now: Time, hears: bool) {
         let beat = self.may_beat(now, hears);
         if beat {
@@ -495,7 +508,7 @@ impl Node {
             Phase::Starting => return self.retry(now),
             Phase::Left => return,
             Phase::Joining { since } => self.try_to_serve(now, since),
-            // A leaving host that has handed over only waits for its connections to end.
+            // A leaving host that has handed over its slices is only waiting for its connections to close.
             Phase::Leaving(_) if self.claims_nothing() => self.yield_to_other_version(),
             Phase::Serving | Phase::Leaving(_) => {
                 if self.give_way(now) {
@@ -508,12 +521,13 @@ impl Node {
         if beat {
             self.outbox.beat(self.slept.is_some_and(|at| now.since(at) < self.timing.lease));
             if self.cluster.hosts.len() == 1 {
-                // No other host could take over, and none receives a heartbeat: the step itself counts as one.
+                // With a single host, there is no peer to take over or to receive heartbeats, so the step itself counts
+                // as a heartbeat.
                 self.lease.sent(now);
             }
         }
         let backed = self.renew_lease(now) && self.may_decide(now) && !self.may_have_missed_a_join(now);
-        // Tables of many hosts are slow to compute, and when many hosts change at once no view lasts.
+        // Computing tables is slow with many hosts, and views are short-lived when many hosts change at once.
         let lasts = beat && self.view_seq <= self.before_beat;
         if beat {
             self.before_beat = self.stamp.seq;
@@ -531,7 +545,8 @@ impl Node {
         match self.reason_to_hold(now, since) {
             Some(hold) => {
                 if let HoldReason::Definition { .. } | HoldReason::Version { .. } = hold {
-                    // When it hears those hosts no more, it must listen on, so that others hear that it is about to serve.
+                    // Once those hosts go silent, this host must keep listening so that its peers learn that it is
+                    // about to serve.
                     self.phase = Phase::Joining { since: since.max(now - self.expiry()) };
                 }
                 self.candidate_since = match hold {
@@ -558,30 +573,30 @@ impl Node {
         }
     }
 
-    /// Whether our kernel certainly accepts nothing. Unknown while an incarnation starts: the kernel may still hold
-    /// slices of an earlier incarnation.
+    /// Returns whether our kernel is known to accept nothing. This is false while an incarnation is starting, because
+    /// the kernel may still hold slices from an earlier one.
     fn claims_nothing(&self) -> bool {
         self.phase != Phase::Starting
             && self.pending.is_none()
             && self.held.values().all(|h| h.accepted.is_empty() && h.all_relaying().is_empty())
     }
 
-    /// Whether no connections of moved slices remain here.
+    /// Returns whether all connections in moved slices have finished on this host.
     fn lived_out(&self) -> bool {
         self.pending.is_none() && self.held.values().all(|h| h.connections().is_empty())
     }
 
-    /// Whether all living hosts have had the time to be heard.
+    /// Returns whether this host has listened long enough to have heard from all live hosts.
     fn has_listened(&self, now: Time) -> bool {
         match self.phase {
-            // A kernel that refuses this definition may take the next one.
+            // A kernel that rejects this config may accept the next one.
             Phase::Starting => self.refused,
             Phase::Joining { since } => now.since(since) >= self.expiry(),
             _ => self.serves(),
         }
     }
 
-    /// Whether this phase may hold slices.
+    /// Returns whether the host may hold slices in its current phase.
     fn serves(&self) -> bool {
         matches!(self.phase, Phase::Serving | Phase::Leaving(_))
     }

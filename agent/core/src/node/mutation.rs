@@ -1,90 +1,91 @@
-//! Ways to break the protocol, to prove that the simulator and the exploration notice.
+//! Deliberate protocol bugs, used to prove that the simulator and the state exploration detect them.
 //!
-//! Compiled only with the feature `mutations`, which only the simulator and the exploration enable.
+//! They are compiled only with the `mutations` feature, which only those two tools enable.
 
 macro_rules! rules {
     ($($(#[$what:meta])+ $name:literal => $mutation:ident,)+) => {
-        /// A rule that is left out.
+        /// A protocol rule to disable.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Mutation {
             $($(#[$what])+ $mutation,)+
         }
 
-        /// The rules' names in docs/protocol.md, each with the mutation that leaves it out.
+        /// The rule names from docs/protocol.md, each with the mutation that disables the rule.
         #[cfg(feature = "mutations")]
         pub const RULES: &[(&str, Mutation)] = &[$(($name, Mutation::$mutation),)+];
     };
 }
 
-// Each rule, with the behaviour that replaces it.
+// Each entry documents the behaviour when the rule is disabled.
 rules! {
-    /// A silent host counts as gone when its lease ends, with no margin for clocks.
+    /// A silent host is declared down as soon as its lease expires, with no margin for clock error.
     "margin" => NoMargin,
-    /// A silent host counts as gone after two heartbeats, as for a failure detector.
+    /// A silent host is declared down after two heartbeats, as in a simple failure detector.
     "expiry" => BelieveAtOnce,
-    /// Slices are acquired whatever view the others have.
+    /// Slices are acquired regardless of the other hosts' views.
     "agreement" => NoAgreement,
-    /// A slice is released in the report first and in the kernel later.
+    /// A slice is released in the report before it is released in the kernel.
     "release-first" => WordsFirst,
-    /// A host goes on after a gap in its own time, or after its lease has run out.
+    /// A host keeps serving after a stall or after its lease has expired.
     "guards" => NoGuards,
-    /// All incarnations of a host count as one.
+    /// All incarnations of a host are treated as the same one.
     "incarnations" => NoIncarnations,
-    /// The lease runs from the last report sent, whether another host has heard it or not.
+    /// The lease starts at the last report sent, whether or not another host has received it.
     "acknowledgements" => NoAcknowledgements,
     /// A peer that has been silent for a heartbeat no longer limits the lease.
     "prompt-answers" => SilenceIsDeath,
-    /// The lease never ends earlier than granted, even if a host is heard again and does not answer.
+    /// The lease is never shortened, even if a host reappears and does not acknowledge us.
     "shrinking-lease" => LeaseNeverShrinks,
-    /// A host keeps its lease when it first hears a joining host that is about to serve.
+    /// A host keeps its lease when it first hears from a joining host that is about to serve.
     "candidates" => CandidatesUnheeded,
     /// A renewal counts before the kernel confirms it.
     "confirmed-renewals" => RenewalsUnconfirmed,
-    /// A host that hears no frames goes on serving.
+    /// A host that receives no frames keeps serving.
     "deafness" => DeafGoesOn,
-    /// The others wait for a host that reports itself deaf.
+    /// Peers wait for a host that reports being isolated.
     "deaf-unawaited" => DeafAwaited,
-    /// A joining host that misses another one listens for one expiry.
+    /// A joining host listens for only one expiry period when a peer is missing.
     "long-listening" => ShortListening,
-    /// For a joining host, another host that is heard counts as one that has answered.
+    /// A joining host treats any report from a peer as an acknowledgement.
     "answered-joining" => HeardIsAnswered,
-    /// A view counts as a vote even if hosts outside it are heard.
+    /// A view counts as a vote even if there are live hosts outside it.
     "votes" => VotesAnyway,
-    /// Agreement ignores hosts of another definition, whatever they hold.
+    /// Agreement ignores hosts with a different config, even if they hold slices.
     "other-definitions" => DefinitionsUnheeded,
-    /// The old owner decides again about slices that a host has taken through its relay.
+    /// The old owner reassigns slices that another host has already acquired through its relay.
     "handed" => HandedForgotten,
-    /// A restart loses the peers' answers.
+    /// The peers' acknowledgements are lost on restart.
     "restart-handover" => RestartForgets,
-    /// The checkpoint lacks the silent peers.
+    /// The checkpoint omits silent peers.
     "kept-silence" => SilenceForgotten,
-    /// Time slept through counts as time listened.
+    /// Time spent stalled counts towards the listening period.
     "awake-listening" => SleepListens,
-    /// Answers to an earlier entry into a view count for a later one.
+    /// Acknowledgements from an earlier entry into a view also count when the view is entered again.
     "fresh-answers" => OldAnswers,
-    /// Slices that others relay to a third host are ignored.
+    /// Slices that peers relay to a third host are ignored.
     "relays" => RelaysUnheeded,
-    /// Connections that live elsewhere are reset.
+    /// Connections that belong to other hosts are reset.
     "silence" => ResetsAll,
-    /// The new owner of a dead host's slice resets unknown connections, without a list of those on other hosts.
+    /// The new owner of a failed host's slice resets unknown connections without waiting for the other hosts'
+    /// connection lists.
     "lists" => NoLists,
-    /// A list counts although the slice was given up since the request.
+    /// A connection list is accepted even if the slice was released after it was requested.
     "fresh-lists" => StaleLists,
-    /// A host that hears no majority takes over as soon as the hosts that it hears agree.
+    /// A host without a majority takes over as soon as the hosts that it can reach agree.
     "announced-takeover" => TakesOverUnannounced,
-    /// A majority's lease leaves out hosts that may take over alone.
+    /// A majority's lease ignores hosts that may take over alone.
     "lone-hosts" => LoneHostsUnheeded,
-    /// A host that was in trouble joins again at once.
+    /// A host rejoins immediately after a connectivity problem.
     "aside" => NeverAside,
-    /// A host that clients do not reach keeps its slices.
+    /// A host keeps its slices even if it receives no client traffic.
     "blindness" => BlindServes,
-    /// With [`super::Partition::Majority`]: acknowledgements count from the first one.
+    /// With [`super::Partition::Majority`], acknowledgements count immediately, without a probation period.
     "probation" => NoProbation,
 }
 
 #[cfg(feature = "mutations")]
 impl Mutation {
-    /// The mutation that leaves out the rule of this name; an error if there is no such rule.
+    /// Returns the mutation that disables the named rule, or an error if there is no such rule.
     pub fn without(rule: &str) -> Result<Self, &'static str> {
         RULES
             .iter()

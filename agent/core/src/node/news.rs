@@ -1,11 +1,11 @@
-//! News for the operator from another host's report: its changes since the one before.
+//! Derives operator events from the changes between a peer's consecutive reports.
 
 use alloc::vec::Vec;
 
 use super::Event;
 use crate::report::{HostState, Report};
 
-/// The events between two reports of one host.
+/// Returns the events that occurred between two reports from the same host.
 pub(super) fn news(before: &Report, now: &Report) -> Vec<Event> {
     let host = || Some(now.host.clone());
     let mut events = Vec::new();
@@ -18,13 +18,13 @@ pub(super) fn news(before: &Report, now: &Report) -> Vec<Event> {
         }
         _ => {}
     }
-    // A new definition changes weights too, and so may a host's restart: neither is a command.
+    // Weights can also change because of a new config or a restart, neither of which is an operator command.
     let same_run = before.definition == now.definition && before.stamp.incarnation == now.stamp.incarnation;
     if same_run && (before.weight, &before.drained) != (now.weight, &now.drained) {
         let drained = now.drained.iter().cloned().collect();
         events.push(Event::Commanded { host: host(), weight: now.weight, drained });
     }
-    // A new reason for the same failure is no news.
+    // A new reason for an ongoing failure does not produce an event.
     let fell = now.ill.iter().filter(|(service, _)| !before.ill.contains_key(*service));
     let rose = before.ill.keys().filter(|service| !now.ill.contains_key(*service));
     let changes = fell.map(|(service, why)| (service, Some(why.clone()))).chain(rose.map(|s| (s, None)));

@@ -1,5 +1,5 @@
-//! Renumbers reports and incarnations, for the comparison of states (`test-env/explore`): two hosts that differ only in the
-//! number of earlier reports behave alike.
+//! Renumbers reports and incarnations so that `test-env/explore` can compare states. Two hosts that differ only in how
+//! many reports they have sent behave identically.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -11,11 +11,13 @@ use crate::report::Stamp;
 use crate::time::{Time, Timing};
 use crate::view::{Member, View, ViewId};
 
-/// Gives a host's report another number. Earlier reports keep smaller numbers, or get equal ones if no host can tell.
+/// Maps the stamp of a host's report to a new stamp. Earlier reports keep smaller numbers, or get equal ones if no host
+/// can distinguish them.
 pub type Rename<'a> = &'a dyn Fn(&str, Stamp) -> Stamp;
 
 impl Node {
-    /// Tells all remembered report numbers, with their hosts: later reports may be compared with them.
+    /// Calls `tell` with every stored report stamp that later reports may be compared against, and the host that it
+    /// belongs to.
     pub fn remembered(&self, tell: &mut dyn FnMut(&str, Stamp)) {
         let Stamp { incarnation, .. } = self.stamp;
         tell(&self.me, Stamp { incarnation, seq: 0 });
@@ -27,23 +29,23 @@ impl Node {
         self.saved_checkpoint.iter().for_each(|checkpoint| checkpoint.remembered(tell));
     }
 
-    /// The view that this host computes with.
+    /// Returns this host's current view.
     pub fn view(&self) -> Option<&View> {
         self.view.as_ref()
     }
 
-    /// Renumbers all that is remembered, and renames the views in the others' reports.
+    /// Renumbers all stored stamps and remaps the view IDs in the peers' reports.
     pub fn renumber(&mut self, rename: Rename<'_>, view: &dyn Fn(ViewId) -> ViewId) {
-        // Tables are computed again when they are needed.
+        // Tables are recomputed on demand.
         self.tables.forget();
-        // An empty entry means the same as none.
+        // An empty entry is equivalent to a missing one.
         self.handed.retain(|_, handed| !handed.is_empty());
         let Stamp { incarnation, seq } = self.stamp;
         let ours = |seq| rename(&self.me, Stamp { incarnation, seq }).seq;
         (self.view_seq, self.whole_seq) = (ours(self.view_seq), ours(self.whole_seq));
         self.before_beat = ours(self.before_beat + 1) - 1;
         self.lease.first = self.lease.first.map(ours);
-        // A report that no host can answer any more has the same number as the next one.
+        // A report that can no longer be acknowledged gets the same number as the next one.
         self.lease.published.retain(|&(seq, _)| ours(seq) < ours(seq + 1));
         self.lease.published.iter_mut().for_each(|(seq, _)| *seq = ours(*seq));
         for (name, peer) in &mut self.peers {
@@ -69,14 +71,14 @@ impl Node {
 }
 
 impl Checkpoint {
-    /// The same for a checkpoint.
+    /// Calls `tell` with every report stamp in the checkpoint, and the host that it belongs to.
     pub fn remembered(&self, tell: &mut dyn FnMut(&str, Stamp)) {
         of_members(&self.members, tell);
         self.gone.iter().for_each(|(name, stamp)| tell(name, *stamp));
         self.known.iter().for_each(|(name, known)| tell(name, known.heard));
     }
 
-    /// The same for a checkpoint of host `me`.
+    /// Renumbers all stamps in a checkpoint of host `me`.
     pub fn renumber(&mut self, me: &str, rename: Rename<'_>) {
         self.incarnation = rename(me, Stamp { incarnation: self.incarnation, seq: 0 }).incarnation;
         rename_members(&mut self.members, rename);
@@ -85,9 +87,11 @@ impl Checkpoint {
     }
 }
 
-/// Forgets when a peer came back, once it has been heard for half a heartbeat since: until the next silence its reports count
-/// in any case (`lease`). Then the age of an answer does not matter either, if the peer would have taken over since. This
-/// holds for a single peer only: with several, the times of their return may show that this host is deaf.
+/// Clears the time at which a peer came back, once it has been heard from for half a heartbeat.
+///
+/// From then until it next goes silent, its reports count in any case (see `lease`). The age of its acknowledgement is
+/// also irrelevant if the peer would have taken over since. This only holds for a single peer. With several peers, the
+/// times at which they came back may show that this host is isolated.
 fn forget_return(peer: &mut Peer, timing: &Timing, now: Time) {
     if peer.heard.since(peer.back) < timing.heartbeat / 2 {
         return;

@@ -1,12 +1,13 @@
-//! Connections that have died with their host, in slices of which other hosts still have connections. Slices of services with
-//! sessions ([`super::Follow::sessions`]) are treated alike whenever they move.
+//! Handles connections that were lost with a failed host, in slices where other hosts still have connections. Slices of
+//! services with sessions ([`super::Follow::sessions`]) are treated the same way whenever they move.
 //!
-//! The owner of a slice answers segments of unknown connections with a reset. While another host has connections of the
-//! slice, the owner cannot tell them from those that died, so it drops both in silence. Therefore it asks the other hosts
-//! for lists. A host lists its connections of a slice that is closed to new ones there; such a list never grows while we
-//! own the slice. With all lists the owner is *heir*: it is silent to the listed connections only.
+//! The owner of a slice normally replies to segments of unknown connections with a reset. While another host has
+//! connections in the slice, the owner cannot distinguish them from the lost ones, so it silently drops both. To
+//! resolve this, it requests connection lists from the other hosts. A host lists its connections in a slice only once
+//! it accepts no new ones there, so a list never grows while we own the slice. Once the owner has all lists, it becomes
+//! the *successor* and silently drops only the listed connections.
 //!
-//! The caller keeps the lists. This module knows only which slices they cover.
+//! The caller stores the lists. This module only tracks which slices they cover.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -19,41 +20,43 @@ use crate::report::{Claims, Report, Stamp, add, of};
 use crate::slices::SliceSet;
 use crate::time::Time;
 
-/// State of the connections whose host has died.
+/// Tracks connections that were lost with a failed host.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Orphans {
-    /// Slices whose connections have died with a host.
+    /// Slices whose connections were lost with a failed host.
     slices: Claims,
-    /// When `slices` is forgotten: a client that has been silent until then gets no reset.
+    /// When `slices` is cleared. A client that stays idle until then does not get a reset.
     until: Time,
-    /// The part of `slices` that each host has listed since we own it.
+    /// For each host, the subset of `slices` that it has listed since we became the owner.
     pub(super) listed: BTreeMap<String, Claims>,
-    /// Number of the requests. Grows whenever we give slices up: lists requested before do not count after. Never behind
-    /// the number of our next report by then, so that an agent that continues this incarnation knows where to begin.
+    /// The current request round. It increases whenever we release slices, which invalidates lists requested earlier.
+    /// It is then at least the sequence number of our next report, so that an agent that resumes this incarnation knows
+    /// where to start.
     round: u64,
-    /// The last request, the time of the next, and the pause between them. The pause grows while the same lists are missing,
-    /// since each request makes a host scan all its connections.
+    /// The last request, followed by the time of the next one and the retry interval. The interval grows while the same
+    /// lists are missing, because each request makes a host scan all of its connections.
     asked: BTreeMap<String, Claims>,
     ask_at: Option<Time>,
     pause: Duration,
 }
 
-/// Longest time between two requests for the same lists: hosts with such slices scan conntrack this often anyway.
+/// Maximum interval between requests for the same lists. Hosts with such slices scan conntrack this often anyway.
 pub const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 impl Orphans {
-    /// The slices of a service that a host has listed.
+    /// Returns the slices of `service` that `host` has listed.
     fn listed(&self, host: &str, service: &str) -> &SliceSet {
         of_host(&self.listed, host, service)
     }
 
-    /// Begins a new round: lists that are on their way come too late.
+    /// Starts a new request round, which invalidates any lists that are still in flight.
     fn new_round(&mut self, next_seq: u64) {
         self.round = next_seq.max(self.round + 1);
         self.asked.clear();
     }
 
-    /// Drops the lists of slices that we give up: their new owner may open connections that no list has.
+    /// Drops the lists for slices that we release, because their new owner may accept connections that are not in any
+    /// list.
     pub(super) fn given_up(&mut self, slices: &Claims, next_seq: u64) {
         if self.slices.is_empty() || slices.is_empty() {
             return;
@@ -66,19 +69,20 @@ impl Orphans {
         }
     }
 
-    /// Begins a new incarnation: keeps the slices of the dead, and drops all lists.
+    /// Resets the state for a new incarnation, keeping the orphaned slices and dropping all lists.
     pub(super) fn begin(&mut self) {
         let (slices, until) = (core::mem::take(&mut self.slices), self.until);
         *self = Orphans { slices, until, ..Orphans::default() };
     }
 
-    /// Drops all lists for another definition: they were made for other ports.
+    /// Drops all lists after a config change, because they were built for different ports.
     pub(super) fn forget_lists(&mut self, next_seq: u64) {
         self.new_round(next_seq);
         self.listed.clear();
     }
 
-    /// Drops the lists of a host that was silent: it may have taken our slices over meanwhile, and opened connections in them.
+    /// Drops the lists from a host that was silent. It may have taken over our slices in the meantime and accepted
+    /// connections in them.
     pub(super) fn forget_lists_of(&mut self, host: &str, next_seq: u64) {
         if !self.slices.is_empty() {
             self.new_round(next_seq);
@@ -86,28 +90,28 @@ impl Orphans {
         }
     }
 
-    /// Continues an incarnation of another agent, all of whose requests had numbers below `seq_limit`.
+    /// Resumes the incarnation of a previous agent whose request rounds were all below `seq_limit`.
     pub(super) fn resume(&mut self, seq_limit: u64, slices: Claims, until: Time) {
         (self.round, self.slices, self.until) = (seq_limit + 1, slices, until);
     }
 
-    /// Slices whose connections have died with a host.
+    /// Returns the slices whose connections were lost with a failed host.
     pub(super) fn slices(&self) -> &Claims {
         &self.slices
     }
 
-    /// Time until which `slices` matters.
+    /// Returns when `slices` expires.
     pub(super) fn until(&self) -> Time {
         self.until
     }
 
-    /// Time of the next request, or of forgetting.
+    /// Returns the time of the next request or of the expiry of the orphaned slices, whichever is earlier.
     pub(super) fn deadline(&self) -> Option<Time> {
         let until = Some(self.until).filter(|_| !self.slices.is_empty());
         self.ask_at.into_iter().chain(until).min()
     }
 
-    /// Whether it is time to request these lists.
+    /// Returns whether a request for these lists is due, and schedules the next one if so.
     fn is_time(&mut self, now: Time, wanted: BTreeMap<String, Claims>, shortest: Duration) -> bool {
         let is_new = |host, (service, slices): (&String, &SliceSet)| {
             !slices.minus(of_host(&self.asked, host, service)).is_empty()
@@ -130,7 +134,7 @@ fn of_host<'a>(claims: &'a BTreeMap<String, Claims>, host: &str, service: &str) 
 }
 
 impl Node {
-    /// Records the death of a host: the connections of its slices died with it.
+    /// Records that a host has failed and that the connections in its slices are lost.
     pub(super) fn record_death(&mut self, now: Time, report: &Report) {
         for claims in [&report.claims, &report.moving].into_iter().chain(report.relayed.values()) {
             for (service, slices) in claims.iter().filter(|(service, _)| self.connections.follows(service)) {
@@ -138,12 +142,12 @@ impl Node {
             }
         }
         self.orphans.until = now + self.connections.follow.drain_timeout;
-        // The next agent must know too, and the checkpoint is saved with a report. If the dead host was in no view of ours,
-        // nothing else would cause one.
+        // Trigger a report so that the checkpoint is saved for the next agent. Nothing else would trigger one if the
+        // failed host was never in our view.
         self.outbox.tell_all();
     }
 
-    /// Records the slices with sessions on other hosts.
+    /// Records the slices that have sessions on other hosts.
     pub(super) fn record_sessions(&mut self, now: Time) {
         for service in &self.connections.follow.sessions {
             let Some(held) = self.held.get(service) else { continue };
@@ -156,29 +160,29 @@ impl Node {
         }
     }
 
-    /// Drops the lists of dead hosts, once all agree on the living ones.
+    /// Drops the lists from failed hosts, once all hosts agree on which ones are alive.
     pub(super) fn forget_lists_of_the_dead(&mut self) {
         let peers = &self.peers;
         self.orphans.listed.retain(|host, _| peers.get(host).is_some_and(|peer| peer.alive));
     }
 
-    /// Number of our present requests; lists with another one are ignored.
+    /// Returns the current request round. Lists from any other round are ignored.
     pub fn list_round(&self) -> Stamp {
         Stamp { incarnation: self.stamp.incarnation, seq: self.orphans.round }
     }
 
-    /// Whether a list answers an earlier request than [`Node::list_round`].
+    /// Returns whether a list responds to a round earlier than [`Node::list_round`].
     pub fn is_late(&self, round: Stamp) -> bool {
         round != self.list_round() && !self.broken(Broken::StaleLists)
     }
 
-    /// Whether a host's list of a slice is still needed.
+    /// Returns whether a host's connection list for a slice is still needed.
     pub fn needs_list(&self, host: &str, service: &str, slice: u32) -> bool {
         self.orphans.listed(host, service).contains(slice)
     }
 
-    /// The slices of `wanted` whose connections here can be listed from a scan that began at `scanned_at`:
-    /// those that accepted no new ones by then.
+    /// Returns the slices in `wanted` whose local connections can be listed from a scan that started at `scanned_at`.
+    /// These are the slices that had stopped accepting new connections by then.
     pub fn listable(&self, wanted: &Claims, scanned_at: Time) -> Claims {
         let closed = |service: &String, slice: u32| {
             let since = self.moving().get(service).and_then(|slices| slices.get(&slice));
@@ -190,7 +194,7 @@ impl Node {
         fit.filter(|(_, slices)| !slices.is_empty()).collect()
     }
 
-    /// Takes note that a host has listed its connections of these slices.
+    /// Records that a host has listed its connections in these slices.
     pub(super) fn take_list(&mut self, host: String, round: Stamp, slices: &Claims) {
         if self.is_late(round) || self.orphans.slices.is_empty() {
             return;
@@ -200,7 +204,7 @@ impl Node {
         self.moves_stale = true;
     }
 
-    /// The `shared` slices for which all lists are there.
+    /// Returns the `shared` slices for which all lists have been received.
     pub(super) fn heir(&self, service: &str, shared: &SliceSet) -> SliceSet {
         let mut heir = shared.and(of(&self.orphans.slices, service));
         if !self.knows_all_movers() {
@@ -215,8 +219,10 @@ impl Node {
         heir
     }
 
-    /// The lists that the kernel needs for `heir`: hosts and slices. Until all agree, it keeps its present ones: a host that
-    /// only we count as dead may live, and its connections with it.
+    /// Returns the lists that the kernel needs for the `heir` slices, as a set of slices per host.
+    ///
+    /// The current lists are kept until all hosts agree, because a host that only we consider down may still be alive
+    /// and have connections.
     pub(super) fn lists_for(&self, service: &str, heir: &SliceSet) -> BTreeMap<String, SliceSet> {
         let known = self
             .held
@@ -235,14 +241,14 @@ impl Node {
         lists
     }
 
-    /// The slices that we accept, and still will after the pending change: lists of slices that we give up may become
-    /// incomplete at once.
+    /// Returns the slices that we accept and will still accept after the pending change. Lists for slices that we
+    /// release can become incomplete immediately.
     pub(super) fn stays(&self, service: &str) -> SliceSet {
         let target = self.pending.as_ref().map_or(&self.held, |pending| &pending.target);
         target.get(service).map(|held| held.accepted.clone()).unwrap_or_default()
     }
 
-    /// Requests the lists that are missing.
+    /// Requests any missing lists.
     pub(super) fn ask_for_lists(&mut self, now: Time) {
         if self.orphans.slices.is_empty() {
             return;
@@ -254,7 +260,7 @@ impl Node {
             return;
         }
         if !self.agreed {
-            // By another definition, another host may have to make the list.
+            // With a different config, the list may have to come from a different host.
             self.orphans.ask_at = None;
             return;
         }
@@ -283,7 +289,8 @@ impl Node {
         }
     }
 
-    /// The living hosts of any definition that have connections of moved slices of `service`, with those slices.
+    /// Returns the live hosts, with any config, that have connections in moved slices of `service`, along with those
+    /// slices.
     fn movers(&self, service: &str) -> impl Iterator<Item = (&str, &SliceSet)> {
         self.all_living().filter_map(move |report| Some((report.host.as_str(), report.moving.get(service)?)))
     }
@@ -314,12 +321,12 @@ mod tests {
         Node::new("a", cluster, timing, 5, Time::default())
     }
 
-    /// Rounds follow the numbers of reports, which start anew with each incarnation.
+    /// Rounds follow report sequence numbers, which restart with each incarnation.
     #[test]
-    fn a_new_incarnation_counts_its_rounds_from_the_beginning() {
+    fn new_incarnation_resets_request_round() {
         let mut node = lone();
         node.orphans.slices = claims();
-        // Two hours of heartbeats, then slices are given up.
+        // Slices are released after two hours of heartbeats.
         node.orphans.given_up(&claims(), 72_000);
         assert_eq!(node.list_round(), Stamp { incarnation: 5, seq: 72_000 });
         node.begin(Time::default(), 6);
@@ -327,9 +334,9 @@ mod tests {
         assert_eq!(*node.orphans.slices(), claims());
     }
 
-    /// The host may have taken the slice over in a partition, and have given it back already.
+    /// The host may have taken over the slice during a partition and already released it again.
     #[test]
-    fn the_list_of_a_host_that_was_silent_counts_no_more() {
+    fn discards_lists_from_host_that_went_silent() {
         use super::super::testing::{NOW, host, ms, peer};
         for (silent_ms, counts) in [(399, true), (400, false)] {
             let mut node = host(&["a"]);
@@ -343,9 +350,9 @@ mod tests {
         }
     }
 
-    /// A new owner of sessions asks for lists after a planned move too.
+    /// For services with sessions, the new owner also requests lists after a planned move.
     #[test]
-    fn slices_with_sessions_elsewhere_need_lists() {
+    fn slices_with_remote_sessions_need_lists() {
         let mut node = lone();
         let shared = claims().remove("dns").unwrap();
         node.held.insert("dns".into(), crate::slice_states::ServiceSlices { shared, ..Default::default() });
@@ -356,16 +363,16 @@ mod tests {
         assert_eq!(*node.orphans.slices(), claims());
     }
 
-    /// A host that cannot list a slice (more than 3,000 connections) is asked all the same.
+    /// A host that cannot list a slice (more than 3,000 connections) still receives requests.
     #[test]
-    fn who_does_not_list_is_asked_ever_less() {
+    fn unanswered_list_requests_back_off() {
         let mut orphans = Orphans::default();
         let wanted = BTreeMap::from([("b".into(), claims())]);
         let mut asks = |from: u64, to: u64| {
             let is_time =
                 |tick: &u64| orphans.is_time(Time::from_millis(100 * tick), wanted.clone(), PAUSE_MAX / 5);
             let asks = (from..to).filter(is_time).count();
-            // After slices are given up, lists on their way do not count, so the rest is requested anew at once.
+            // Releasing slices invalidates lists in flight, so the remaining ones are requested again immediately.
             orphans.slices = claims();
             orphans.given_up(&claims(), 1);
             asks

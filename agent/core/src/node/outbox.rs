@@ -1,8 +1,8 @@
-//! The outbox: this host's reports, their times and recipients.
+//! Decides when this host sends reports, and to whom.
 //!
-//! One report tells everything that happened in one step. Every heartbeat goes to all hosts. News goes out at once, up to
-//! a limit: if there is too much (hundreds of hosts that start at the same moment), the rest waits for the next
-//! heartbeat, which tells all of it.
+//! A single report covers everything that happened in one step. Every heartbeat goes to all hosts. Updates are sent
+//! immediately, up to a rate limit. If there are too many, for example when hundreds of hosts start at once, the rest
+//! is delivered by the next heartbeat.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -16,14 +16,16 @@ use crate::report::{Claims, Extras, More, Report, SPEAKS};
 use crate::slice_states;
 use crate::slices::SliceSet;
 
-/// Maximum number of datagrams with news between two heartbeats: sixteen heartbeats' worth, but in a large
-/// cluster fewer, for each host has to read as many as it may send while all have news. A death costs
-/// each host two heartbeats' worth: it reports its new view, and answers those of all others.
+/// Returns the maximum number of update datagrams between two heartbeats.
+///
+/// The limit is sixteen heartbeats' worth, but lower in a large cluster, because when all hosts have updates each one
+/// must read as many datagrams as it may send. A host failure costs each host two heartbeats' worth: one to report its
+/// new view and one to acknowledge the views of all peers.
 fn news_max(peers: usize) -> usize {
     (peers * 16).min(128.max(peers * 2))
 }
 
-/// If more hosts than this wait for our report, one frame that all receive costs less than a datagram for each.
+/// If more than this many hosts are waiting for our report, one frame to all hosts is cheaper than a datagram to each.
 const FEW: usize = 3;
 
 /// Reports to send at the end of the step.
@@ -33,7 +35,7 @@ pub(super) struct Outbox {
     heartbeat: bool,
     to: BTreeSet<String>,
     peers: usize,
-    /// Datagrams of news that may still be sent before the next heartbeat.
+    /// Number of update datagrams that may still be sent before the next heartbeat.
     left: usize,
 }
 
@@ -43,7 +45,7 @@ impl Outbox {
         Outbox { peers, left: news_max(peers), ..Outbox::default() }
     }
 
-    /// Takes the new size of the cluster.
+    /// Updates the cluster size.
     pub(super) fn resize(&mut self, hosts: usize) {
         self.peers = hosts.saturating_sub(1);
     }
@@ -58,7 +60,7 @@ impl Outbox {
         self.to.insert(host);
     }
 
-    /// Queues a heartbeat. In a large cluster, a host that `is_late` tells its news by heartbeats alone.
+    /// Queues a heartbeat. In a large cluster, a host that `is_late` sends its updates only with heartbeats.
     pub(super) fn beat(&mut self, is_late: bool) {
         self.heartbeat = true;
         self.left = if is_late && self.peers >= LARGE { 0 } else { news_max(self.peers) };
@@ -86,7 +88,7 @@ impl Node {
             }
             self.publish(Recipients::All);
         } else if self.outbox.to.len() <= FEW {
-            // If more hosts wait, they hear the next heartbeat.
+            // If more hosts than this are waiting, they get the next heartbeat instead.
             while self.outbox.left > 0
                 && let Some(host) = self.outbox.to.pop_first()
             {
@@ -106,9 +108,9 @@ impl Node {
         self.actions.push_back(Action::Publish { report: Box::new(report), to });
     }
 
-    /// This host's report.
+    /// Builds this host's report.
     pub fn report(&self) -> Report {
-        // Includes hosts that are gone: one that comes back must see that we stopped hearing it.
+        // Include hosts that are down, so that one that comes back can see that we stopped hearing from it.
         let heard = self.peers.iter().map(|(n, p)| (n.clone(), p.answer()));
         let outsiders = self.outsiders.iter().map(|(n, o)| (n.clone(), o.answer()));
         Report {
@@ -138,29 +140,29 @@ impl Node {
 }
 
 impl Node {
-    /// The facts that this host adds to its reports, as far as the core knows them.
+    /// Returns the additional fields that this host attaches to its reports, as far as the core knows them.
     pub fn more(&self) -> More {
         More { speaks: SPEAKS, findings: self.findings.clone(), ..More::default() }
     }
 
-    /// The latest protocol that another host speaks.
+    /// Returns the latest protocol version that a peer supports.
     pub fn speaks(&self, host: &str) -> u8 {
         self.more_of(host).speaks
     }
 
-    /// The facts that another host adds to its reports.
+    /// Returns the additional fields that a peer attaches to its reports.
     pub fn more_of(&self, host: &str) -> &More {
         static NOTHING: More = More::nothing();
         self.more.get(host).unwrap_or(&NOTHING)
     }
 
-    /// The facts of protocol 9 about a host.
+    /// Returns a host's report fields that were added in protocol version 9.
     pub fn extras_of(&self, host: &str) -> Extras {
         self.extras.get(host).copied().unwrap_or_default()
     }
 }
 
-/// The claims without services that have no slices.
+/// Collects claims, omitting services that have no slices.
 fn filled<'a>(claims: impl Iterator<Item = (&'a String, SliceSet)>) -> Claims {
     claims.filter(|(_, slices)| !slices.is_empty()).map(|(s, slices)| (s.clone(), slices)).collect()
 }
@@ -175,12 +177,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_host_of_a_large_cluster_keeps_news_for_its_next_heartbeat() {
+    fn stalled_host_in_large_cluster_defers_updates_to_next_heartbeat() {
         let tells_at_once = |others: usize, heartbeat_after: u64| {
             let names: Vec<String> = (0..others).map(|n| format!("h{n}")).collect();
             let mut node = host(&names.iter().map(String::as_str).collect::<Vec<_>>());
             let at = NOW + ms(heartbeat_after);
-            // A host that has slept reads before it beats.
+            // After a stall, a host reads its sockets before it sends a heartbeat.
             [at, at + ms(40)].into_iter().for_each(|now| node.handle(now, Input::Tick));
             actions(&mut node);
             node.outbox.tell_all();

@@ -1,8 +1,9 @@
-//! Hosts with different definitions: the choice of the one to serve by.
+//! Decides which config to serve with when hosts have different configs.
 //!
-//! Hosts with the same config form a party. A party whose config another party has superseded ([`Generation`]) does not serve. Of
-//! the others, the one with more living hosts serves; of equal ones, the one that serves already. So a host with an old file waits
-//! for the others, whether that file names them or not.
+//! Hosts with the same config form a config group. A group whose config has been superseded by that of another group
+//! ([`Generation`]) does not serve. Among the remaining groups, the one with the most live hosts serves, and a tie goes
+//! to the one that is already serving. A host with an outdated config file therefore waits for the other hosts, whether
+//! or not its file lists them.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -17,33 +18,35 @@ use crate::report::{HostState, Part, Report, Stamp};
 use crate::time::Time;
 use crate::view::DefinitionId;
 
-/// The first protocol whose hosts wait for others that their definition does not name.
+/// The first protocol version in which hosts wait for peers that their config does not list.
 const WAITS: u8 = 8;
 
-/// The first protocol whose hosts compare generations.
+/// The first protocol version in which hosts compare config generations.
 const ORDERS: u8 = 9;
 
-/// Number of heartbeats after its first frame until another host's report is understood: each has to hear the other first.
+/// Number of heartbeats from a host's first frame until its reports can be decoded. Each side must hear from the other
+/// first.
 const UNDERSTOOD: u32 = 4;
 
-/// A host of this cluster that our definition does not name, since it runs by another one. It has no part in views and leases.
+/// A host in this cluster that runs with a different config and is not listed in ours. It takes no part in views or
+/// leases.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Outsider {
     report: Arc<Report>,
     stamp: Stamp,
-    /// Arrival of its last report; time that we slept through moves it on.
+    /// When its last report arrived. This is advanced by any time for which we were stalled.
     pub heard: Time,
 }
 
 impl Outsider {
-    /// Our acknowledgement of its reports: its lease may depend on that.
+    /// Returns our acknowledgement of its reports, which its lease may depend on.
     pub(super) fn answer(&self) -> Stamp {
         self.stamp
     }
 }
 
 impl Node {
-    /// Takes the report of a host that our definition does not name.
+    /// Processes a report from a host that our config does not list.
     pub(super) fn hear_outsider(&mut self, now: Time, report: Arc<Report>, stamp: Stamp) {
         let is_news = self.outsiders.get(&report.host).is_none_or(|known| known.stamp < stamp);
         if !is_news || report.definition == self.cluster.definition || self.speaks(&report.host) < WAITS {
@@ -56,38 +59,41 @@ impl Node {
         }
     }
 
-    /// Forgets outsiders that were not heard for an expiry, and those that have become peers by a new definition.
+    /// Removes unlisted hosts that have been silent for an expiry period or have become peers through a new config.
     pub(super) fn expire_outsiders(&mut self, now: Time) {
         let (expiry, peers) = (self.expiry(), &self.peers);
         let is_named = |host: &String| peers.get(host).is_some_and(|peer| peer.alive);
         self.outsiders.retain(|host, outsider| now.since(outsider.heard) < expiry && !is_named(host));
     }
 
-    /// All other living hosts of this cluster, of any definition.
+    /// Returns the reports of all other live hosts in this cluster, regardless of their config.
     pub(super) fn all_living(&self) -> impl Iterator<Item = &Report> {
         let peers = self.peers.values().filter(|peer| peer.alive).map(|peer| &*peer.report);
         peers.chain(self.outsiders.values().map(|outsider| &*outsider.report))
     }
 
-    /// The living hosts that our definition does not name, with the definitions that they run by.
+    /// Returns the live hosts that our config does not list, with the config that each one is running.
     pub fn outsiders(&self) -> impl Iterator<Item = (&String, DefinitionId)> {
         self.outsiders.iter().map(|(host, outsider)| (host, outsider.report.definition))
     }
 
-    /// Whether a MAC address is that of a living host of this cluster that our definition does not name.
+    /// Returns whether `mac` belongs to a live host in this cluster that our config does not list.
     pub fn is_of_unnamed_host(&self, mac: [u8; 6]) -> bool {
         self.all_living().any(|report| report.mac == mac && !self.cluster.hosts.contains_key(&report.host))
     }
 
-    /// Whether another host of any definition runs an agent and does not leave.
+    /// Returns whether another host, with any config, is running an agent and is not leaving.
     pub fn runs(&self, host: &str) -> bool {
         let outsider = self.outsiders.get(host).map(|outsider| &*outsider.report);
         self.living(host).or(outsider).is_some_and(|report| report.state != HostState::Leaving)
     }
 
-    /// Whether this host still has to listen for hosts of another definition, which are heard later than those that ours names.
-    /// If a host of our definition serves, the others wait for it; if one of theirs does, no client waits for us. The kernel
-    /// of a crashed one says nothing, and accepts until its lease ends.
+    /// Returns whether this host must keep listening for hosts with a different config, which take longer to detect
+    /// than listed peers.
+    ///
+    /// If a host with our config is serving, the others wait for it. If a host with another config is serving, no
+    /// client is waiting for us. The kernel of a host whose agent crashed sends nothing but keeps accepting traffic
+    /// until its lease expires.
     pub(super) fn listens_for_outsiders(&self, now: Time, since: Time) -> bool {
         let ours = self.cluster.definition;
         let serves = |by_ours| {
@@ -98,18 +104,21 @@ impl Node {
         !self.has_served && now.since(since) < enough && !serves(true)
     }
 
-    /// Whether hosts that our definition does not name serve.
+    /// Returns whether any host that our config does not list is serving.
     pub(super) fn outsiders_serve(&self) -> bool {
         self.outsiders.values().any(|outsider| outsider.report.part() == Part::Serves)
     }
 
-    /// The hosts whose definition keeps us from serving: the larger party; of equal ones the one that serves, then the one with
-    /// the greater digest. A host that serves gives way only to hosts that serve too: until then they may be on their way to the
-    /// same definition.
+    /// Returns the hosts whose config prevents us from serving, if any.
+    ///
+    /// The larger config group wins. Ties go to the group that is serving, and then to the greater digest. A serving
+    /// host yields only to hosts that are also serving, because until then they may be about to switch to the same
+    /// config.
     pub(super) fn outvoted_by(&self) -> Option<Vec<String>> {
         let ours = self.cluster.definition;
         self.all_living().find(|report| report.definition != ours)?;
-        // A host that only waits for its connections has no vote: it would keep the others from serving, and not serve itself.
+        // A host that is only waiting for its connections to close has no vote. Otherwise it would block the others
+        // without serving itself.
         let votes = |report: &&Report| report.state != HostState::Leaving || report.part() == Part::Serves;
         let alive: Vec<&Report> = self.all_living().filter(votes).collect();
         let mut parties: BTreeMap<DefinitionId, Vec<&Report>> = BTreeMap::new();
@@ -119,7 +128,7 @@ impl Node {
         let serves = |party: &[&Report]| party.iter().any(|report| report.part() == Part::Serves);
         let with_us: Vec<&Report> = alive.iter().filter(|r| r.definition == ours).copied().collect();
         let (we_serve, our_size) = (self.serves() || serves(&with_us), 1 + with_us.len());
-        // All hosts must apply the same rule, or each party could wait for another.
+        // All hosts must apply the same rule, or the config groups could end up waiting for each other.
         let all_compare = alive.iter().all(|report| self.speaks(&report.host) >= ORDERS);
         let generation = |party: &[&Report]| self.newest_generation(party.iter().map(|report| &report.host));
         let our_generation = generation(&with_us).max(self.extras_of(&self.me).generation);
@@ -142,14 +151,15 @@ impl Node {
         hosts.filter_map(|host| self.extras_of(host).generation).max()
     }
 
-    /// The known generations of the other living hosts, each with whether that host has our config.
+    /// Returns the known generations of the other live hosts, each with whether that host has our config.
     pub fn generations(&self) -> impl Iterator<Item = (Generation, bool)> {
         self.all_living().filter_map(|report| {
             Some((self.extras_of(&report.host).generation?, report.definition == self.cluster.definition))
         })
     }
 
-    /// Gives way to a larger party that serves by another definition; starts over if a newer version of the protocol serves too.
+    /// Yields to a larger group that is serving with a different config, and rejoins if hosts with a newer protocol
+    /// version are also serving. Returns whether it rejoined.
     pub(super) fn give_way(&mut self, now: Time) -> bool {
         if let Some(hosts) = self.outvoted_by().filter(|_| !self.yields()) {
             self.note(Event::Outvoted { hosts: hosts.clone() });

@@ -1,4 +1,4 @@
-//! Policy for a part of a cluster that has lost the rest.
+//! The policy for hosts that are partitioned from the rest of the cluster.
 
 use alloc::string::String;
 
@@ -6,27 +6,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::view::Cluster;
 
-/// Behaviour of a cluster that falls apart.
+/// How the cluster behaves during a network partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Partition {
     /// Each side serves the clients that reach it.
     #[default]
     Serve,
-    /// Only a side with most of the configured hosts serves.
+    /// Only a side with a majority of the configured hosts serves.
     Majority,
 }
 
 impl Partition {
-    /// Whether the hosts for which `present` holds may serve without the others.
+    /// Returns whether the hosts that satisfy `present` may serve without the others.
     pub fn suffices(self, cluster: &Cluster, present: impl Fn(&String) -> bool) -> bool {
         let count = cluster.hosts.keys().filter(|h| present(h)).count();
         let has_first = cluster.hosts.keys().next().is_some_and(present);
         self == Partition::Serve || Self::is_most(count, cluster.hosts.len(), has_first)
     }
 
-    /// Whether `count` of `all` hosts decide for the others. Exactly half of them do if the first one, by name, is among them: that
-    /// holds for only one of two halves.
+    /// Returns whether `count` out of `all` hosts form a quorum. Exactly half is enough if it includes the first host
+    /// by name, which can only be true for one of the two halves.
     pub(super) fn is_most(count: usize, all: usize, has_first: bool) -> bool {
         count * 2 > all || count * 2 == all && has_first
     }
@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn any_two_sides_that_suffice_share_a_host() {
+    fn any_two_quorums_overlap() {
         let names = ["a", "b", "c", "d", "e", "f", "g"];
         for size in 1..=names.len() {
             let cluster = cluster(&names[..size]);
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn half_of_the_hosts_suffices_with_the_first_one() {
+    fn first_host_breaks_tie_in_even_split() {
         let cluster = cluster(&["a", "b"]);
         assert!(Partition::Majority.suffices(&cluster, |h| h == "a"));
         assert!(!Partition::Majority.suffices(&cluster, |h| h == "b"));

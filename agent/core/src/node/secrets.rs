@@ -1,7 +1,8 @@
-//! Tie-break between hosts that start with different secrets, and so cannot agree on anything.
+//! Breaks the tie between hosts that start with different secrets and therefore cannot agree on anything.
 //!
-//! Their messages are unauthenticated, so they only ever delay a start: a serving host ignores them. While no host serves, the sides
-//! take turns in the order of the hosts' names. A side with more than half of the hosts does not wait for its turn.
+//! Their messages are unauthenticated, so they can only delay startup, and a serving host ignores them. While no host
+//! is serving, the sides take turns in order of host name. A side with more than half of the hosts does not wait for
+//! its turn.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -19,13 +20,13 @@ pub(super) struct OtherSecret {
 }
 
 impl Node {
-    /// Notes a datagram from a configured host's address that failed authentication.
+    /// Records a datagram from a configured host's address that failed authentication.
     pub(super) fn hear_other_secret(&mut self, now: Time, host: String) {
         let new = OtherSecret { first_heard: now, last_heard: now };
         self.unauthenticated.entry(host).or_insert(new).last_heard = now;
     }
 
-    /// Why this joining host must wait for `missing` hosts that use another secret, if it must.
+    /// Returns the hold reason if this joining host must wait for `missing` hosts that use a different secret.
     pub(super) fn wait_for_other_secret(&self, now: Time, missing: &[String]) -> Option<HoldReason> {
         let others = || self.unauthenticated.iter().filter(|(host, _)| missing.contains(host));
         let newest = others().map(|(_, other)| other.first_heard).max()?;
@@ -36,8 +37,9 @@ impl Node {
         let our_first =
             self.configured().filter(|p| p.alive).map(|p| &p.report.host).fold(&self.me, Ord::min);
         let ahead = hosts.iter().filter(|host| *host < our_first).count() as u32;
-        // A host that does not hear us serves once it has listened, so the first turn ends later than that. Each turn ends with
-        // an expiry as a candidate, which tells the hosts behind us to keep waiting.
+        // A host that does not hear from us starts serving after its listening period, so the first turn must end later
+        // than that. Each turn ends with one expiry period as a candidate, which tells the hosts after us to keep
+        // waiting.
         let turn = self.listening() + self.timing.silence();
         let end = newest + (turn + self.expiry()) * ahead + turn;
         if hosts.iter().any(|host| self.serve_apart.contains_key(host)) || now + self.expiry() < end {

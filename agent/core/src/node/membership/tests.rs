@@ -21,12 +21,12 @@ fn names(hosts: &[&str]) -> Vec<String> {
     hosts.iter().map(|&host| host.to_owned()).collect()
 }
 
-/// In milliseconds from now.
+/// Converts `time` to milliseconds from now.
 fn from_now(time: Time) -> i64 {
     (time.0 as i64 - NOW.0 as i64) / 1_000_000
 }
 
-/// The next report of a host, which differs from the one before by `change`.
+/// Delivers a host's next report, which is its previous report with `change` applied.
 fn says(node: &mut Node, name: &str, acknowledged: Option<Stamp>, change: impl FnOnce(&mut Report)) {
     let mut report = report(node, name).clone();
     report.stamp.seq = peer(node, name).stamp.seq + 1;
@@ -35,7 +35,7 @@ fn says(node: &mut Node, name: &str, acknowledged: Option<Stamp>, change: impl F
 }
 
 #[test]
-fn only_later_reports_of_configured_hosts_are_news() {
+fn accepts_only_newer_reports_from_configured_hosts() {
     let cases = [
         ("a", stamp(1, 11), true),
         ("a", stamp(2, 0), true),
@@ -45,7 +45,7 @@ fn only_later_reports_of_configured_hosts_are_news() {
         ("configured", stamp(1, 1), true),
         ("staged", stamp(1, 1), true),
         ("stranger", stamp(1, 1), false),
-        // It leaves by our definition, so that has named it before.
+        // It is leaving with our config, so the config must have listed it before.
         ("leaving", stamp(1, 1), true),
     ];
     for (name, stamp, is_news) in cases {
@@ -65,9 +65,10 @@ fn only_later_reports_of_configured_hosts_are_news() {
 }
 
 #[test]
-fn what_a_report_acknowledges() {
-    // The peer's incarnation, its acknowledgement, our report that this answers if the peer knows this incarnation as well
-    // as before, and the time since which the peer cannot have given us up.
+fn report_updates_ack_state() {
+    // Columns: the peer's incarnation, its acknowledgement, the report of ours that counts as acknowledged (provided
+    // that the peer has not lost track of this incarnation), and the time since which the peer cannot have declared us
+    // down.
     let cases = [
         (1, Some(stamp(7, 50)), Some(50), Some(0)),
         (1, Some(stamp(7, 48)), Some(48), Some(-200)),
@@ -89,9 +90,10 @@ fn what_a_report_acknowledges() {
     }
 }
 
-/// Others may have agreed without it meanwhile, and take over because the hosts that they miss are no majority.
+/// Other hosts may have reached agreement without it in the meantime, and may take over because the hosts missing from
+/// their view are not a majority.
 #[test]
-fn a_host_that_has_answered_while_it_stayed_aside_is_on_probation() {
+fn acks_sent_while_held_down_do_not_shorten_probation() {
     let mut node = host(&["a", "c"]);
     says(&mut node, "a", Some(stamp(7, 50)), |r| (r.deaf, r.state) = (true, HostState::Joining));
     says(&mut node, "a", Some(stamp(7, 50)), |r| r.deaf = false);
@@ -99,7 +101,7 @@ fn a_host_that_has_answered_while_it_stayed_aside_is_on_probation() {
 }
 
 #[test]
-fn answers_have_a_gap_after_a_lease_and_a_silence_means_something_after_half_of_one() {
+fn detects_ack_gap_after_one_lease_and_silence_after_half() {
     for (answered, heard, constant_since, back) in
         [(799, 399, -5000, -5000), (800, 399, 0, -5000), (799, 400, -5000, 0)]
     {
@@ -115,9 +117,9 @@ fn answers_have_a_gap_after_a_lease_and_a_silence_means_something_after_half_of_
     assert_eq!(Peer::from_checkpoint(NOW, report, true, Some(known)).heard, NOW - ms(300));
 }
 
-/// A host that joins and is deaf has lost the slices of its last incarnation.
+/// A host that is joining and isolated has lost the slices of its previous incarnation.
 #[test]
-fn who_has_left_or_joins_and_is_deaf_counts_as_dead() {
+fn departed_or_isolated_joining_host_counts_as_down() {
     for (state, deaf, alive) in [
         (HostState::Serving, false, true),
         (HostState::Serving, true, true),
@@ -139,9 +141,10 @@ fn who_has_left_or_joins_and_is_deaf_counts_as_dead() {
 }
 
 #[test]
-fn what_a_report_changes() {
+fn report_changes_invalidate_view_or_slices() {
     type Change = fn(&mut Report);
-    // Whether the view may change, whether slices may move in the same view, and the number of events for the operator.
+    // Expected results: whether the view may change, whether slices may move within the same view, and the number of
+    // operator events.
     let cases: &[(&str, Change, bool, bool, usize)] = &[
         ("nothing", |_| {}, false, false, 0),
         ("state", |r| r.state = HostState::Leaving, true, false, 1),
@@ -168,7 +171,7 @@ fn what_a_report_changes() {
 }
 
 #[test]
-fn who_waits_for_our_word_is_answered_at_once() {
+fn acks_waiting_peer_immediately() {
     type Change = fn(&mut Peer);
     let cases: &[(&str, Change, bool)] = &[
         ("heard two heartbeats ago", |p| p.heard = NOW - ms(200), false),
@@ -192,7 +195,7 @@ fn who_waits_for_our_word_is_answered_at_once() {
 }
 
 #[test]
-fn a_host_begins_an_incarnation_after_any_that_is_heard_of_it() {
+fn new_incarnation_exceeds_any_seen_by_peers() {
     for (heard, next) in [
         (stamp(7, 50), 7),
         (stamp(7, 51), 8),
@@ -216,7 +219,7 @@ fn a_host_begins_an_incarnation_after_any_that_is_heard_of_it() {
 }
 
 #[test]
-fn who_has_given_way_nine_times_stands_still() {
+fn stops_rejoining_after_nine_name_conflicts() {
     let mut node = host(&["a", "c"]);
     let mut gives_way = 0;
     for _ in 0..12 {
@@ -228,9 +231,9 @@ fn who_has_given_way_nine_times_stands_still() {
 }
 
 #[test]
-fn a_host_that_hears_no_frame_while_two_others_live_ends_its_incarnation() {
+fn isolated_host_with_two_live_peers_ends_incarnation() {
     type Change = fn(&mut Node);
-    // Milliseconds since the last frame, and since `a` was first heard.
+    // The first two columns are the milliseconds since the last frame and since `a` was first heard from.
     let cases: &[(u64, u64, Change, bool)] = &[
         (400, 400, |_| {}, true),
         (399, 400, |_| {}, false),
@@ -245,7 +248,7 @@ fn a_host_that_hears_no_frame_while_two_others_live_ends_its_incarnation() {
         peer(&mut node, "a").back = NOW - ms(*back);
         change(&mut node);
         assert_eq!((node.end_deaf_incarnation(NOW), node.incarnation() > 7), (*ends, *ends));
-        // A joining host reports it too.
+        // A joining host also reports that it is isolated.
         let joins = matches!(node.phase, Phase::Joining { .. });
         let says_so = |a: &Action| matches!(a, Action::Publish { report, .. } if report.deaf);
         assert_eq!(actions(&mut node).iter().any(says_so), *ends || joins);
@@ -253,7 +256,7 @@ fn a_host_that_hears_no_frame_while_two_others_live_ends_its_incarnation() {
 }
 
 #[test]
-fn a_host_listens_when_its_kernel_is_empty_and_anew_with_the_first_frame() {
+fn listening_starts_after_kernel_reset_and_restarts_on_first_frame() {
     let mut node = host(&["a", "c"]);
     node.begin(NOW, 8);
     node.committed(NOW + ms(10), node.change_id, true);
@@ -268,9 +271,10 @@ fn a_host_listens_when_its_kernel_is_empty_and_anew_with_the_first_frame() {
     assert_eq!(node.report().heard["a"], stamp(1, 0));
 }
 
-/// A gap of one heartbeat is no sleep. From half of one more on, the host discounts its silence, and reads before it sends.
+/// A gap of one heartbeat interval is not a stall. Beyond one and a half intervals, the host discounts the time without
+/// frames and reads its sockets before sending.
 #[test]
-fn time_slept_through_is_not_held_against_anybody() {
+fn stall_does_not_count_as_peer_silence() {
     for (gap, since, ears, speaks) in
         [(100, -500, -500, 0), (150, -450, -500, 0), (151, -449, -449, 35), (900, 0, 0, 35)]
     {
@@ -289,9 +293,9 @@ fn time_slept_through_is_not_held_against_anybody() {
     }
 }
 
-/// So the heartbeats of all hosts come together, and their number stays the same.
+/// This aligns the heartbeats of all hosts without increasing their number.
 #[test]
-fn a_heartbeat_goes_out_early_when_another_host_is_heard() {
+fn sends_heartbeat_early_on_peer_report() {
     for (at, hears, speaks) in [(74, true, false), (75, true, true), (99, false, false), (100, false, true)] {
         let mut node = host(&["a"]);
         let (report, acknowledged) = (Arc::clone(&peer(&mut node, "a").report), Some(node.stamp));
@@ -304,7 +308,7 @@ fn a_heartbeat_goes_out_early_when_another_host_is_heard() {
 }
 
 #[test]
-fn a_host_is_gone_after_an_expiry_and_so_is_what_else_was_heard() {
+fn silent_peer_and_related_state_expire() {
     for (ago, gone) in [(869, false), (870, true)] {
         let mut node = host(&["a", "c"]);
         peer(&mut node, "a").heard = NOW - ms(ago);
@@ -322,7 +326,7 @@ fn a_host_is_gone_after_an_expiry_and_so_is_what_else_was_heard() {
 }
 
 #[test]
-fn who_does_not_return_after_an_incarnation_has_ended_has_died_with_its_connections() {
+fn slices_of_peer_missing_after_rejoin_are_orphaned() {
     let mut node = host(&["a", "c", "d"]);
     for (slice, name) in ["a", "c", "d"].into_iter().enumerate() {
         report(&mut node, name).claims = claims(&[slice as u32]);
@@ -330,19 +334,20 @@ fn who_does_not_return_after_an_incarnation_has_ended_has_died_with_its_connecti
     peer(&mut node, "c").alive = false;
     (peer(&mut node, "d").alive, peer(&mut node, "d").lost) = (false, true);
     node.forget_peers();
-    // Reports heard by the last incarnation are not acknowledged.
+    // Reports received by the previous incarnation are not acknowledged.
     assert_eq!(node.report().heard["a"], stamp(1, 0));
     node.miss(NOW);
     assert_eq!(*node.orphans.slices(), claims(&[0, 2]));
     assert!(node.peers.values().all(|peer| !peer.lost));
 }
 
-/// Another machine has taken the host's name `times` times, and was last heard `ago` ms ago.
+/// Simulates another machine that has used the host's name `times` times and was last heard from `ago` milliseconds
+/// ago.
 fn taken(node: &mut Node, times: u32, ago: u64) {
     (node.name_conflicts, node.namesake) = (times, Some((stamp(8, 1), NOW - ms(ago))));
 }
 
-/// `a` serves with another secret; `c` has ours, and this state.
+/// Makes `a` serve with a different secret, and puts `c`, which uses our secret, into `state`.
 fn apart(node: &mut Node, state: HostState) {
     node.peers.remove("a");
     node.serve_apart.insert("a".into(), NOW);
@@ -351,11 +356,11 @@ fn apart(node: &mut Node, state: HostState) {
 }
 
 #[test]
-fn why_a_joining_host_does_not_serve() {
+fn hold_reasons_for_joining_host() {
     type Change = fn(&mut Node);
     let listening = |missing: &[&str]| Some(HoldReason::Listening { missing: names(missing) });
     let dead: Change = |n| n.peers.values_mut().for_each(|peer| peer.alive = false);
-    // The case, ms of listening, a change of the host, and the reason to hold.
+    // Columns: case name, listening time in milliseconds, a change to the host, and the expected hold reason.
     let cases: &[(&str, u64, Change, Option<HoldReason>)] = &[
         ("all have answered", 1000, |_| {}, None),
         ("its name was taken", 1000, |n| taken(n, 9, 869), Some(HoldReason::NameTaken)),

@@ -1,4 +1,4 @@
-//! The choice between two parties.
+//! Tests for choosing between config groups.
 
 use alloc::vec::Vec;
 
@@ -15,22 +15,23 @@ fn names(hosts: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn which_definition_gives_way() {
+fn smaller_config_group_yields() {
     use HostState::{Joining, Leaving, Serving};
     type Others = [(u8, HostState); 3];
-    // Whether this host serves, the others' definitions (ours is 5) and phases, and the hosts that it gives way to.
+    // Columns: whether this host is serving, the peers' configs (ours is 5) and states, and the hosts that it yields
+    // to.
     let cases: &[(bool, Others, Option<&[&str]>)] = &[
         (false, [(5, Joining), (5, Joining), (5, Joining)], None),
-        // The larger party serves, and of two equal ones the one that serves already.
+        // The larger group wins, and a tie goes to the group that is already serving.
         (false, [(9, Serving), (5, Joining), (5, Joining)], None),
         (false, [(1, Serving), (1, Joining), (5, Joining)], Some(&["a", "c"])),
         (true, [(1, Serving), (1, Joining), (5, Joining)], None),
         (true, [(9, Joining), (9, Serving), (9, Joining)], Some(&["a", "c", "d"])),
-        // A host that serves does not give way to hosts that wait.
+        // A serving host does not yield to hosts that are waiting.
         (true, [(9, Joining), (9, Joining), (9, Joining)], None),
-        // Nor does any host give way to those that have handed over.
+        // No host yields to hosts that have handed over their slices.
         (false, [(9, Leaving), (9, Leaving), (9, Leaving)], None),
-        // Otherwise the one with the greater digest.
+        // Otherwise the greater digest wins.
         (false, [(9, Serving), (5, Serving), (5, Joining)], None),
         (false, [(1, Joining), (1, Joining), (1, Joining)], Some(&["a", "c", "d"])),
         (false, [(1, Joining), (1, Joining), (5, Joining)], None),
@@ -56,7 +57,7 @@ fn which_definition_gives_way() {
 }
 
 #[test]
-fn neither_the_dead_nor_who_is_on_its_way_to_our_definition_is_made_way_for() {
+fn does_not_yield_to_down_hosts_or_hosts_staging_our_config() {
     type Change = fn(&mut Node);
     let cases: [(Change, Option<Vec<String>>); 3] = [
         (|_| {}, Some(names(&["a", "c"]))),
@@ -78,9 +79,9 @@ fn neither_the_dead_nor_who_is_on_its_way_to_our_definition_is_made_way_for() {
     }
 }
 
-/// It would otherwise serve nobody until its last connection has ended.
+/// Otherwise it would serve no new clients until its last connection had closed.
 #[test]
-fn an_outvoted_host_serves_again_when_the_others_change_to_its_definition() {
+fn outvoted_host_resumes_when_peers_adopt_its_config() {
     let mut node = host(&["a", "c"]);
     node.held.entry("dns".into()).or_default().moving = set(&[1]);
     ["a", "c"].iter().for_each(|name| report(&mut node, name).definition = OTHER);
@@ -93,9 +94,10 @@ fn an_outvoted_host_serves_again_when_the_others_change_to_its_definition() {
     }
 }
 
-/// An old file came back: it names only this host, and the others have long had another one.
+/// An old config file was restored that lists only this host, while the other hosts have long been using a different
+/// one.
 #[test]
-fn a_host_waits_for_others_that_its_definition_does_not_name() {
+fn waits_for_hosts_not_listed_in_config() {
     let joins = || {
         let mut node = host(&[]);
         node.phase = Phase::Joining { since: NOW };
@@ -133,9 +135,9 @@ fn a_host_waits_for_others_that_its_definition_does_not_name() {
     assert_eq!((slices.accepted, slices.moving), (SliceSet::new(), set(&[1, 2])), "its connections stay");
 }
 
-/// All agents were killed, and this one starts by a file that names no other host.
+/// All agents were killed, and this one starts with a config file that lists no other hosts.
 #[test]
-fn after_a_crash_a_host_outwaits_the_leases_of_hosts_that_it_does_not_know() {
+fn waits_for_leases_of_unknown_hosts_after_crash() {
     for (crashed, listens_ms) in [(false, 400), (true, 870)] {
         let Node { me: host, cluster, timing, .. } = host(&[]);
         let leftover = crashed.then(|| ("dns".into(), Default::default())).into_iter().collect();
