@@ -1,4 +1,4 @@
-//! One cluster member of a lab.
+//! A host in a lab's cluster.
 
 use std::ffi::OsString;
 use std::fs;
@@ -26,11 +26,11 @@ use crate::server::Server;
 use crate::tcp::EchoServer;
 use crate::{nameserver, topology};
 
-/// Time limit for an orderly leave.
+/// Timeout for a graceful shutdown.
 const LEAVE: Duration = Duration::from_secs(30);
 
-/// A host: a namespace with a card on the switch, a directory with configuration and logs, and the
-/// programs that run on it.
+/// A simulated host. It consists of a network namespace with an interface on the switch, a directory for its
+/// configuration and logs, and the processes that run on it.
 #[derive(Debug)]
 pub struct Host {
     number: u8,
@@ -49,29 +49,30 @@ struct Programs {
     nameserver: Option<Process>,
     responder: Option<Responder>,
     echo: Option<EchoServer>,
-    /// The host's own program, if it has one.
+    /// Path of the binary installed for this host, if any.
     program: Option<PathBuf>,
 }
 
-/// Environment of an agent that differs from the usual one.
+/// Options for starting an agent in a non-default environment.
 #[derive(Debug, Default)]
 pub struct Surroundings {
-    /// Whether the machine has the host's name, which it may change, and the agent gets no `--host`.
+    /// Whether to set the machine's hostname instead of passing `--host` to the agent. The hostname can be changed
+    /// later.
     pub by_machine_name: bool,
-    /// Name of the agent's host in its definition, if that is not the machine's.
+    /// The host's name in the configuration, if it differs from the machine's name.
     pub name: Option<String>,
-    /// File for its standard error, if not the log.
+    /// Where to send the agent's standard error, if not to its log file.
     pub errors: Option<Stdio>,
     /// Additional environment variables.
     pub environment: Vec<(String, OsString)>,
-    /// Additional arguments.
+    /// Additional command-line arguments.
     pub arguments: Vec<OsString>,
 }
 
-/// Result of a command of the program under test.
+/// Exit code and output of a command of the binary under test.
 #[derive(Clone, Debug)]
 pub struct Ended {
-    /// Exit code; 128 and the signal if a signal ended it.
+    /// Exit code, or 128 plus the signal number if the process was killed by a signal.
     pub code: i32,
     /// Standard output.
     pub stdout: String,
@@ -111,72 +112,72 @@ impl Host {
         Ok(host)
     }
 
-    /// Name of the host in the definition.
+    /// Returns the host's name in the configuration.
     #[must_use]
     pub fn name(&self) -> String {
         format!("h{}", self.number)
     }
 
-    /// Namespace of the host.
+    /// Returns the host's network namespace.
     #[must_use]
     pub fn netns(&self) -> &Netns {
         &self.netns
     }
 
-    /// The host's own IPv4 address.
+    /// Returns the host's own IPv4 address.
     #[must_use]
     pub fn v4(&self) -> Ipv4Addr {
         topology::host_v4(self.number)
     }
 
-    /// The host's own IPv6 address.
+    /// Returns the host's own IPv6 address.
     #[must_use]
     pub fn v6(&self) -> Ipv6Addr {
         topology::host_v6(self.number)
     }
 
-    /// MAC address of the host's card.
+    /// Returns the MAC address of the host's interface.
     #[must_use]
     pub fn mac(&self) -> String {
         topology::host_mac(self.number)
     }
 
-    /// The host's port on the switch.
+    /// Returns the name of the host's switch port.
     #[must_use]
     pub fn port(&self) -> String {
         topology::port(self.number)
     }
 
-    /// Directory of the host's files.
+    /// Returns the directory that holds the host's files.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Run directory of the agent.
+    /// Returns the agent's run directory.
     #[must_use]
     pub fn run_dir(&self) -> PathBuf {
         self.dir.join("run")
     }
 
-    /// Path of the host's copy of the cluster definition.
+    /// Returns the path of the host's config file.
     #[must_use]
     pub fn definition_path(&self) -> PathBuf {
         self.dir.join("cluster.yaml")
     }
 
-    /// Replaces the host's copy of the cluster definition.
+    /// Replaces the host's config file.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Returns an error if the file cannot be written.
     pub fn write_definition(&self, definition: &Definition) -> Result<()> {
         fs::write(self.definition_path(), definition.to_string()).context("could not write the definition")
     }
 
-    /// Replaces the host's secret, 32 bytes in hex, and the file's mode.
+    /// Replaces the host's secret (32 bytes in hex) and sets the mode of the secret file.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Returns an error if the file cannot be written.
     pub fn write_secret(&self, secret: &str, mode: u32) -> Result<()> {
         let path = self.dir.join("secret.key");
         fs::write(&path, format!("{secret}\n"))?;
@@ -184,14 +185,14 @@ impl Host {
         Ok(())
     }
 
-    /// Gives the host a program of its own, or replaces it: in one step, as a package's upgrade does, so that a running agent
-    /// keeps the former one. The file is linked, not copied.
+    /// Installs or replaces this host's own binary. The replacement is atomic, as in a package upgrade, so a running
+    /// agent keeps using the old binary. The file is hard-linked rather than copied.
     ///
     /// # Errors
-    /// When it is on another file system, or cannot be linked for another reason.
+    /// Returns an error if the file cannot be linked, for example because it is on another file system.
     pub fn install_program(&self, file: &Path) -> Result<()> {
         let (new, program) = (self.dir.join("onemac.new"), self.dir.join("onemac"));
-        // Renaming a file to another link of itself has no effect.
+        // Remove any leftover link first, because `rename` does nothing if both paths are links to the same file.
         let _ = fs::remove_file(&new);
         fs::hard_link(file, &new).and_then(|()| fs::rename(&new, &program)).with_context(|| {
             format!("could not put {} in the place of {}", file.display(), program.display())
@@ -200,27 +201,27 @@ impl Host {
         Ok(())
     }
 
-    /// Path of the program from which the host's agent and commands are started.
+    /// Returns the path of the binary that runs this host's agent and commands.
     ///
     /// # Errors
-    /// When there is none.
+    /// Returns an error if the binary does not exist.
     pub fn program(&self) -> Result<PathBuf> {
         let own = self.programs.lock().program.clone();
         own.map_or_else(binary, Ok)
     }
 
-    /// Starts the agent. The process runs when this returns; the caller waits for its work.
+    /// Starts the agent. This returns once the process is running, without waiting for it to become ready.
     ///
     /// # Errors
-    /// When one runs already or the program cannot be started.
+    /// Returns an error if an agent is already running or the binary cannot be started.
     pub fn start_agent(&self) -> Result<()> {
         self.start_agent_in(Surroundings::default())
     }
 
-    /// As [`Self::start_agent`], in a special environment.
+    /// Like [`Self::start_agent`], but with a custom environment.
     ///
     /// # Errors
-    /// As [`Self::start_agent`].
+    /// See [`Self::start_agent`].
     pub fn start_agent_in(&self, surroundings: Surroundings) -> Result<()> {
         let program = self.program()?;
         let mut programs = self.programs.lock();
@@ -250,19 +251,19 @@ impl Host {
         Ok(())
     }
 
-    /// Whether the agent was started, has not ended, and is not stopped by SIGSTOP.
+    /// Returns whether the agent is running and has not been suspended with SIGSTOP.
     #[must_use]
     pub fn agent_is_living(&self) -> bool {
         self.programs.lock().agent.as_mut().is_some_and(|agent| !agent.paused && agent.process.is_running())
     }
 
-    /// Exit status of the agent, if it was started and has ended by itself.
+    /// Returns the agent's exit status if it was started and has exited on its own.
     #[must_use]
     pub fn agent_has_died(&self) -> Option<ExitStatus> {
         self.programs.lock().agent.as_mut()?.process.exit_status()
     }
 
-    /// Process id of the agent, if one was started.
+    /// Returns the agent's process ID, if one was started.
     #[must_use]
     pub fn agent_pid(&self) -> Option<Pid> {
         self.programs.lock().agent.as_ref().map(|agent| agent.process.pid())
@@ -271,7 +272,7 @@ impl Host {
     /// Sends a signal to the agent.
     ///
     /// # Errors
-    /// When none runs.
+    /// Returns an error if no agent is running.
     pub fn signal_agent(&self, signal: Signal) -> Result<()> {
         let mut programs = self.programs.lock();
         let agent = programs.agent.as_mut().with_context(|| format!("{} has no agent", self.name()))?;
@@ -284,52 +285,52 @@ impl Host {
         Ok(())
     }
 
-    /// Ends the agent with SIGTERM and waits for it.
+    /// Stops the agent with SIGTERM and waits for it to exit.
     ///
     /// # Errors
-    /// When none runs, or it does not end.
+    /// Returns an error if no agent is running or it does not exit.
     pub fn stop_agent(&self) -> Result<ExitStatus> {
         self.signal_agent(Signal::SIGTERM)?;
         self.wait_agent_exit(LEAVE)
     }
 
-    /// Waits until the agent ends by itself.
+    /// Waits for the agent to exit on its own.
     ///
     /// # Errors
-    /// When there is none or it still runs after `limit`.
+    /// Returns an error if there is no agent or it is still running after `limit`.
     pub fn wait_agent_exit(&self, limit: Duration) -> Result<ExitStatus> {
         let mut agent =
             self.programs.lock().agent.take().with_context(|| format!("{} has no agent", self.name()))?;
         agent.process.wait_exit(limit)
     }
 
-    /// Kills the agent with SIGKILL; its kernel state stays.
+    /// Kills the agent with SIGKILL, leaving its kernel state in place.
     pub fn kill_agent(&self) {
         self.programs.lock().agent = None;
     }
 
-    /// The last lines of the agent's log.
+    /// Returns the last lines of the agent's log.
     #[must_use]
     pub fn agent_log(&self, lines: usize) -> String {
         tail(&self.agent_log_path(), lines)
     }
 
-    /// Runs another command of the program under test on this host, with its run directory, and returns the result.
+    /// Runs a `onemac` command on this host with the host's run directory, and returns its exit code and output.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Returns an error if the command cannot be started.
     pub fn onemac(&self, arguments: &[&str]) -> Result<Ended> {
-        // A program that hangs is killed after a while, so that a test ends and can report it.
+        // Kill a command that hangs, so that the test can finish and report it.
         let mut command = self.netns.command("timeout");
         command.args(["-k", "1", "20"]).arg(self.program()?).args(arguments);
         command.arg("--run-dir").arg(self.run_dir());
         ended(&mut command)
     }
 
-    /// The cluster as this host sees it.
+    /// Returns the cluster status as seen by this host.
     ///
     /// # Errors
-    /// When no agent answers.
+    /// Returns an error if the agent does not respond.
     pub fn status(&self) -> Result<Value> {
         let answer = self.onemac(&["status", "--json"])?;
         if answer.code != 0 {
@@ -339,11 +340,11 @@ impl Host {
             .with_context(|| format!("status on {} printed {}", self.name(), answer.stdout))
     }
 
-    /// As [`Self::status`], without the kernel's part, from the agent itself: starting a program for each of many agents would
-    /// take their processor time.
+    /// Like [`Self::status`], but queries the agent directly and omits the kernel state. With many agents, spawning a
+    /// process for each one would take CPU time away from them.
     ///
     /// # Errors
-    /// When no agent answers.
+    /// Returns an error if the agent does not respond.
     pub fn agent_status(&self) -> Result<Value> {
         let mut stream = UnixStream::connect(self.run_dir().join("control.sock"))?;
         stream.set_read_timeout(Some(Duration::from_secs(20)))?;
@@ -354,41 +355,42 @@ impl Host {
         serde_json::from_str(body).with_context(|| format!("{} answered {answer}", self.name()))
     }
 
-    /// Incarnation of the host: it begins another one when its lease runs out, or when it does not run for that time.
+    /// Returns the host's incarnation. A new incarnation starts when the lease expires, or when the agent does not run
+    /// for that long.
     ///
     /// # Errors
-    /// When no agent answers.
+    /// Returns an error if the agent does not respond.
     pub fn incarnation(&self) -> Result<u64> {
         self.status()?["incarnation"].as_u64().context("no incarnation in the status")
     }
 
-    /// Starts the nameserver and waits until it listens.
+    /// Starts the DNS server and waits until it is listening.
     ///
     /// # Errors
-    /// When it does not.
+    /// Returns an error if the server fails to start.
     pub fn start_nameserver(&self) -> Result<()> {
         self.start_nameserver_at(&self.vips)
     }
 
-    /// Starts the nameserver at these addresses and waits until it listens.
+    /// Starts the DNS server on the given addresses and waits until it is listening.
     ///
     /// # Errors
-    /// When it does not.
+    /// Returns an error if the server fails to start.
     pub fn start_nameserver_at(&self, addresses: &[IpAddr]) -> Result<()> {
         let server = nameserver::start(&self.netns, &self.name(), addresses, &self.dir, self.outlives)?;
         self.programs.lock().nameserver = Some(server);
         Ok(())
     }
 
-    /// Ends the nameserver at once, if it runs.
+    /// Kills the DNS server, if it is running.
     pub fn kill_nameserver(&self) {
         drop(self.programs.lock().nameserver.take());
     }
 
-    /// Sends a signal to the nameserver.
+    /// Sends a signal to the DNS server.
     ///
     /// # Errors
-    /// When none runs.
+    /// Returns an error if the server is not running.
     pub fn signal_nameserver(&self, signal: Signal) -> Result<()> {
         let programs = self.programs.lock();
         let nameserver =
@@ -396,18 +398,18 @@ impl Host {
         nameserver.signal(signal)
     }
 
-    /// Makes the nameserver answer its clients' question with this text from now on, instead of `served`.
+    /// Makes the DNS server reply to the clients' query with the given text instead of `served`.
     ///
     /// # Errors
-    /// When none runs, or it rejects the zone.
+    /// Returns an error if the server is not running or rejects the zone.
     pub fn set_nameserver_answer(&self, said: &str) -> Result<()> {
         nameserver::serve(&self.dir, said)
     }
 
-    /// Lets the nameserver's zone expire: the answer is SERVFAIL until it is started anew.
+    /// Expires the DNS server's zone, so that it replies with SERVFAIL until it is restarted.
     ///
     /// # Errors
-    /// When none runs.
+    /// Returns an error if the server is not running.
     pub fn expire_zone(&self) -> Result<()> {
         nameserver::expire(&self.dir)
     }
@@ -415,7 +417,7 @@ impl Host {
     /// Starts the [`crate::numbered`] server.
     ///
     /// # Errors
-    /// When a socket cannot be opened.
+    /// Returns an error if a socket cannot be opened.
     pub fn start_responder(&self) -> Result<()> {
         let responder = Responder::start(&self.netns, self.number, &self.vips)?;
         self.programs.lock().responder = Some(responder);
@@ -425,50 +427,50 @@ impl Host {
     /// Starts the [`crate::tcp`] server.
     ///
     /// # Errors
-    /// When a socket cannot be opened.
+    /// Returns an error if a socket cannot be opened.
     pub fn start_echo(&self) -> Result<()> {
         let echo = EchoServer::start(&self.netns, self.number, &self.vips)?;
         self.programs.lock().echo = Some(echo);
         Ok(())
     }
 
-    /// Number of connections of the [`crate::tcp`] server; 0 without a server.
+    /// Returns the number of open connections on the [`crate::tcp`] server, or 0 if it is not running.
     #[must_use]
     pub fn echo_connections(&self) -> usize {
         self.programs.lock().echo.as_ref().map_or(0, EchoServer::open)
     }
 
-    /// Ends all connections of the [`crate::tcp`] server, see [`EchoServer::cut`].
+    /// Closes all connections on the [`crate::tcp`] server. See [`EchoServer::cut`].
     pub fn cut_echo(&self, reset: bool) {
         if let Some(echo) = &self.programs.lock().echo {
             echo.cut(reset);
         }
     }
 
-    /// Starts a [`Server`] on the shared and on the host's own addresses.
+    /// Starts a [`Server`] on the VIPs and on the host's own addresses.
     ///
     /// # Errors
-    /// When a socket cannot be opened.
+    /// Returns an error if a socket cannot be opened.
     pub fn start_server(&self, port: u16) -> Result<Server> {
         let mut addresses = self.vips.clone();
         addresses.extend([IpAddr::from(self.v4()), IpAddr::from(self.v6())]);
         Server::start(&self.netns, &self.name(), &addresses, port)
     }
 
-    /// Cuts the power: the agent is gone, and no frame leaves or reaches the card.
+    /// Simulates a power failure by killing the agent and blocking all frames to and from the host.
     ///
     /// # Errors
-    /// When the switch has no such port.
+    /// Returns an error if the host's switch port does not exist.
     pub fn power_off(&self) -> Result<()> {
         self.kill_agent();
         self.ports().iter().try_for_each(|port| Switch::new(self.switch.clone()).set_port(port, false))
     }
 
-    /// Restores the power: the host boots anew, with nothing left of its former kernel state and run directory, starts its
-    /// nameserver if it had one, and then its agent.
+    /// Simulates a reboot after a power failure. The host comes up with fresh kernel state and an empty run directory,
+    /// restarts its DNS server if it had one, and then starts its agent.
     ///
     /// # Errors
-    /// When a part does not come up.
+    /// Returns an error if any component fails to start.
     pub fn power_on(&self) -> Result<()> {
         let (had_nameserver, had_responder, had_echo) = {
             let mut programs = self.programs.lock();
@@ -476,7 +478,7 @@ impl Host {
             let Programs { nameserver, responder, echo, .. } = &mut *programs;
             (nameserver.take().is_some(), responder.take().is_some(), echo.take().is_some())
         };
-        // The other end of the cable goes with the device; a namespace lingers while a socket is open.
+        // Deleting the port also deletes its veth peer. The namespace itself lingers as long as a socket in it is open.
         self.ports().iter().try_for_each(|port| self.switch.ip(&format!("link del {port}")).map(drop))?;
         self.netns.delete()?;
         fs::remove_dir_all(self.run_dir())?;
@@ -494,42 +496,43 @@ impl Host {
         self.start_agent()
     }
 
-    /// Removes the card, with all programs running.
+    /// Removes the host's interface while all processes keep running.
     ///
     /// # Errors
-    /// When there is none.
+    /// Returns an error if the interface does not exist.
     pub fn pull_card(&self) -> Result<()> {
         self.switch.ip(&format!("link del {}", self.port())).map(drop)
     }
 
-    /// Plugs in a card again, with the host's addresses and routes, with this index or a new one.
+    /// Adds the interface back, with the host's addresses and routes. It gets the given interface index, or a new one
+    /// for `None`.
     ///
     /// # Errors
-    /// When there is one already.
+    /// Returns an error if the interface already exists.
     pub fn put_card(&self, index: Option<u32>) -> Result<()> {
         topology::plug_host(&self.switch, &self.netns, self.number, index)
     }
 
-    /// Restores the host's routes, by this device.
+    /// Restores the host's routes via the given interface.
     ///
     /// # Errors
-    /// When there is no such device, or it is down.
+    /// Returns an error if the interface does not exist or is down.
     pub fn route_by(&self, device: &str) -> Result<()> {
         topology::route_host(&self.netns, device)
     }
 
-    /// Unplugs the cable or plugs it in again, with all programs running.
+    /// Plugs in or unplugs the host's cable while all processes keep running.
     ///
     /// # Errors
-    /// When the switch has no such port.
+    /// Returns an error if the host's switch port does not exist.
     pub fn set_cable(&self, plugged: bool) -> Result<()> {
         Switch::new(self.switch.clone()).set_port(&self.port(), plugged)
     }
 
-    /// As [`Self::set_cable`], for the card on the network for gossip alone.
+    /// Like [`Self::set_cable`], but for the interface on the dedicated gossip network.
     ///
     /// # Errors
-    /// When the host has no such card.
+    /// Returns an error if the host has no such interface.
     pub fn set_gossip_cable(&self, plugged: bool) -> Result<()> {
         Switch::new(self.switch.clone()).set_port(&topology::gossip_port(self.number), plugged)
     }
@@ -539,27 +542,27 @@ impl Host {
         [self.port()].into_iter().chain(gossip).collect()
     }
 
-    /// Path of the agent's log.
+    /// Returns the path of the agent's log.
     #[must_use]
     pub fn agent_log_path(&self) -> PathBuf {
         self.dir.join("agent.log")
     }
 
-    /// Whether the agent's table of the family `inet` has this chain.
+    /// Returns whether the agent's `inet` table contains the given chain.
     ///
     /// # Errors
-    /// When there is no such table.
+    /// Returns an error if the table does not exist.
     pub fn has_chain(&self, chain: &str) -> Result<bool> {
         Ok(self.netns().run("nft", &["-t", "list table inet onemac"])?.contains(&format!("chain {chain} {{")))
     }
 
-    /// Lets the programs run on after this value is gone.
+    /// Consumes the host and leaves its processes running.
     pub(crate) fn release(self) {
         std::mem::forget(self);
     }
 }
 
-/// Runs a command to its end; a failure is a result like any other.
+/// Runs a command to completion. A non-zero exit code is not treated as an error.
 pub(crate) fn ended(command: &mut Command) -> Result<Ended> {
     let output =
         command.stdin(Stdio::null()).output().with_context(|| format!("could not start {command:?}"))?;

@@ -1,5 +1,5 @@
-//! Debian's own servers on a host of the lab, each with the paths that Debian gives it: a program sees the host's directories in
-//! place of the machine's.
+//! Runs Debian's server packages on a lab host with their standard paths. Each server sees the lab host's directories
+//! mounted over those of the real machine.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,8 @@ use anyhow::Result;
 
 use crate::netns::Netns;
 
-/// Files that a package has put into a directory of /etc are copied there, unless the host has them already.
+/// Shell preamble that sets up the mounts. Files that a package installed under `/etc` are copied to the host's
+/// directory unless they already exist there.
 const PREPARE: &str = "set -e
 mount -t tmpfs none /run
 for place in $PLACES; do
@@ -18,17 +19,18 @@ for place in $PLACES; do
 done
 ";
 
-/// A command that runs `script` by `sh` with an empty /run, and with directories under `dir` in place of `places`: `dir/etc/knot`
-/// stands for `/etc/knot`. Programs that the script starts end with it.
+/// Returns a command that runs `script` with `sh`, with an empty `/run` and with directories under `dir` mounted over
+/// `places`. For example, `dir/etc/knot` appears as `/etc/knot`. Processes started by the script are terminated along
+/// with it.
 ///
 /// # Errors
-/// When such a directory cannot be made.
+/// Returns an error if one of the directories cannot be created.
 pub fn in_place(netns: &Netns, dir: &Path, places: &[&str], script: &str) -> Result<Command> {
     for place in places {
         fs::create_dir_all(dir.join(place.trim_start_matches('/')))?;
     }
     let mut command = netns.command("unshare");
-    // The shell stays, as the first process: a program that changes its user would outlive its parent.
+    // Keep the shell as PID 1, because a process that changes its user would otherwise outlive its parent.
     let script = format!("{PREPARE}{script}\nexit $?");
     command.args(["--mount", "--pid", "--fork", "--kill-child", "sh", "-c", &script]);
     command.env("DIR", dir).env("PLACES", places.join(" "));

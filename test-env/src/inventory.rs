@@ -1,4 +1,4 @@
-//! Resources that a host must give back: memory and handles of its agent, objects of its kernel.
+//! Counts the resources that a host must not leak: its agent's memory and handles, and its kernel objects.
 
 use std::fs;
 use std::path::Path;
@@ -8,10 +8,10 @@ use serde_json::Value;
 
 use crate::host::Host;
 
-/// The agent's chains that come and go while it runs.
+/// Chains that the agent adds and removes while it runs.
 const PASSING_CHAINS: [&str; 2] = ["connections", "probes"];
 
-/// Returns a listing by nft without the agent's chains that come and go, and without empty lines.
+/// Returns an nft listing with the agent's transient chains and all empty lines removed.
 #[must_use]
 pub fn without_passing_chains(listing: &str) -> String {
     let mut is_within = false;
@@ -24,7 +24,7 @@ pub fn without_passing_chains(listing: &str) -> String {
     listing.lines().filter(lasts).flat_map(|line| [line, "\n"]).collect()
 }
 
-/// A resource that is counted, and its allowed growth: a percentage of the first count, and a number.
+/// A tracked resource and its allowed growth, which is a percentage of the initial count plus a fixed amount.
 #[derive(Clone, Copy, Debug)]
 pub struct Counted {
     /// Name of the resource.
@@ -33,8 +33,9 @@ pub struct Counted {
     more: u64,
 }
 
-/// All resources, in the order of an [`Inventory`]. Memory in KiB: an allocator keeps its peak. The threads of a pool come and
-/// go, and so do the descriptors of clients that ask at the moment.
+/// All tracked resources, in the same order as in an [`Inventory`]. Memory is in KiB, and may grow because an allocator
+/// retains its peak usage. Thread and descriptor counts fluctuate with thread pools and with clients that are currently
+/// connected.
 pub const COUNTED: [Counted; 13] = [
     counted("rss", 25, 8192),
     counted("anonymous", 25, 8192),
@@ -55,10 +56,10 @@ const fn counted(name: &'static str, percent: u64, more: u64) -> Counted {
     Counted { name, percent, more }
 }
 
-/// The numbers of [`COUNTED`], of one host at one moment.
+/// A snapshot of the resources in [`COUNTED`] on one host.
 pub type Inventory = [u64; COUNTED.len()];
 
-/// Resources that have grown more than allowed, as sentences.
+/// Returns a message for each resource that has grown more than allowed.
 #[must_use]
 pub fn grown(before: &Inventory, now: &Inventory) -> Vec<String> {
     let all = COUNTED.iter().zip(before).zip(now);
@@ -69,7 +70,7 @@ pub fn grown(before: &Inventory, now: &Inventory) -> Vec<String> {
 /// Counts the resources of a host.
 ///
 /// # Errors
-/// When the host has no agent, or a tool fails.
+/// Returns an error if the host has no agent or an external command fails.
 pub fn inventory(host: &Host) -> Result<Inventory> {
     let process = format!("/proc/{}", host.agent_pid().context("no agent")?);
     let memory = fs::read_to_string(format!("{process}/smaps_rollup"))?;
@@ -88,7 +89,7 @@ pub fn inventory(host: &Host) -> Result<Inventory> {
     let passes = |object: &Value| {
         PASSING_CHAINS.iter().any(|name| object["chain"]["name"] == *name || object["rule"]["chain"] == *name)
     };
-    // Not the kernel's own count, which includes connections that it is about to forget.
+    // List the entries instead of using the kernel's counter, which includes connections that are about to be removed.
     let followed = host.netns().run("conntrack", &["-L"])?;
     Ok([
         kib("Rss:")?,
@@ -111,11 +112,11 @@ fn entries(dir: &Path) -> Result<u64> {
     Ok(fs::read_dir(dir)?.count() as u64)
 }
 
-/// Number of programs that the process has started, with dead ones for which it has not waited.
+/// Returns the number of child processes, including zombies.
 fn children(process: &str) -> Result<u64> {
     let mut count = 0;
     for task in fs::read_dir(format!("{process}/task"))? {
-        // A thread may have ended meanwhile.
+        // The thread may have exited in the meantime.
         let children = fs::read_to_string(task?.path().join("children")).unwrap_or_default();
         count += children.split_whitespace().count() as u64;
     }
@@ -131,7 +132,7 @@ fn files(dir: &Path) -> Result<u64> {
     Ok(count)
 }
 
-/// Number of elements of a set or a map, as nft lists it: `{"set": {"elem": […]}}`.
+/// Returns the number of elements in a set or map in nft's JSON output: `{"set": {"elem": […]}}`.
 fn elements(object: &Value) -> u64 {
     let lists = object.as_object().into_iter().flat_map(|object| object.values());
     lists.filter_map(|of| of["elem"].as_array()).map(|elements| elements.len() as u64).sum()
@@ -142,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn some_things_may_grow_a_little_and_others_not_at_all() {
+    fn growth_limits_apply_per_resource() {
         let before = COUNTED.map(|counted| if counted.name == "rss" { 40_000 } else { 3 });
         let with = |name: &str, number| {
             let at = COUNTED.iter().position(|counted| counted.name == name).unwrap();
@@ -156,14 +157,14 @@ mod tests {
     }
 
     #[test]
-    fn elements_of_sets_and_maps_are_counted() {
+    fn counts_set_and_map_elements() {
         let set = serde_json::json!({"set": {"name": "a", "elem": [1, 2, {"elem": {"val": 3}}]}});
         assert_eq!(elements(&set), 3);
         assert_eq!(elements(&serde_json::json!({"chain": {"name": "b"}})), 0);
     }
 
     #[test]
-    fn only_the_passing_chains_are_left_out_of_a_listing() {
+    fn listing_omits_only_transient_chains() {
         let chain = |name| format!("\tchain {name} {{ # handle 4\n\t\taccept\n\t}}\n");
         let listing = ["arrival", "probes", "known"].map(chain).join("\n");
         assert_eq!(without_passing_chains(&listing), chain("arrival") + &chain("known"));

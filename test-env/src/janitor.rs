@@ -1,7 +1,7 @@
-//! Removes a lab however the run ends: normal end, panic, Ctrl-C, SIGKILL.
+//! Removes a lab no matter how the run ends, whether normally or through a panic, Ctrl-C or SIGKILL.
 //!
-//! A small shell waits at the other end of a pipe. When the pipe closes, and the kernel closes it
-//! however this process ends, the shell removes the lab's processes, namespaces and directory.
+//! A small shell script waits on a pipe from this process. The kernel closes the pipe whenever this process exits, and
+//! the script then removes the lab's processes, namespaces and directory.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -15,17 +15,17 @@ use onemac_testkit::command;
 
 const REMOVE: &str = include_str!("remove.sh");
 
-/// The waiting shell of one lab.
+/// The cleanup shell of one lab.
 #[derive(Debug)]
 pub(crate) struct Janitor {
     child: Child,
 }
 
 impl Janitor {
-    /// Starts the shell, before the first namespace is made.
+    /// Starts the cleanup shell. Call this before creating the first namespace.
     ///
-    /// `lock`, given if another run could have the same prefix, is held until all is removed, so that the shell never removes the
-    /// next run's lab of that name.
+    /// Pass `lock` if another run could use the same prefix. It is held until cleanup has finished, so that the shell
+    /// never removes a later run's lab with the same name.
     pub(crate) fn hire(prefix: &str, dir: &Path, lock: Option<File>) -> Result<Self> {
         let child = Command::new("sh")
             .args(["-c", REMOVE, "onemac-lab-janitor", prefix])
@@ -33,7 +33,7 @@ impl Janitor {
             .arg("wait")
             .process_group(0)
             .stdin(Stdio::piped())
-            // The shell prints nothing; this makes it inherit the lock.
+            // The shell prints nothing. Passing the lock as stdout just makes the shell inherit it.
             .stdout(lock.map_or_else(Stdio::null, Stdio::from))
             .stderr(Stdio::null())
             .spawn()
@@ -41,7 +41,7 @@ impl Janitor {
         Ok(Self { child })
     }
 
-    /// Lets the lab stand when this process ends.
+    /// Cancels the cleanup, so that the lab keeps running after this process exits.
     pub(crate) fn dismiss(&mut self) -> Result<()> {
         let mut input = self.child.stdin.take().context("the janitor was dismissed before")?;
         input.write_all(b"keep\n")?;
@@ -54,15 +54,15 @@ impl Janitor {
 impl Drop for Janitor {
     fn drop(&mut self) {
         drop(self.child.stdin.take());
-        // If the shell is gone, nothing more can be done here; the next run finds the left-overs.
+        // If the shell has died, nothing more can be done here. The next run will remove the leftovers.
         let _ = self.child.wait();
     }
 }
 
-/// Makes sure that no other run uses this prefix. The empty lock file stays.
+/// Locks a prefix so that no other run can use it. The empty lock file is left behind afterwards.
 ///
 /// # Errors
-/// When another run uses it.
+/// Returns an error if another run holds the lock.
 pub(crate) fn lock(prefix: &str) -> Result<File> {
     let path = directory(prefix).with_extension("lock");
     let file = File::create(&path).with_context(|| format!("could not make {}", path.display()))?;
@@ -70,28 +70,27 @@ pub(crate) fn lock(prefix: &str) -> Result<File> {
     Ok(file)
 }
 
-/// Removes every namespace whose name starts with `prefix`, the processes in them, and the directory
-/// of that lab.
+/// Removes every namespace whose name starts with `prefix`, the processes in them, and the lab's directory.
 ///
 /// # Errors
-/// When the shell cannot be started.
+/// Returns an error if the shell cannot be started.
 pub fn remove(prefix: &str) -> Result<()> {
     let dir = directory(prefix);
     command::finish(Command::new("sh").args(["-c", REMOVE, "onemac-lab-remove", prefix]).arg(dir)).map(drop)
 }
 
-/// Directory of the lab with that prefix.
+/// Returns the directory of the lab with the given prefix.
 pub(crate) fn directory(prefix: &str) -> PathBuf {
     std::env::temp_dir().join(format!("onemac-lab-{}", prefix.trim_end_matches('-')))
 }
 
-/// Removes the left-overs of runs whose process is gone, once per process. A lab that was told to stay has no number in its
-/// prefix and is not touched.
+/// Removes labs left behind by processes that no longer exist. This runs once per process. Labs that were kept on
+/// purpose have no process ID in their prefix and are not touched.
 pub(crate) fn sweep() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         for prefix in dead_prefixes() {
-            // A left-over that cannot be removed does no harm: names are unique per run.
+            // Failing to remove a leftover lab is harmless, because names are unique to each run.
             let _ = remove(&prefix);
         }
     });
@@ -119,7 +118,7 @@ fn names_in(dir: &Path) -> Vec<String> {
         .unwrap_or_default()
 }
 
-/// `om<pid>-<n>-h1` gives the pid and `om<pid>-<n>-`.
+/// Parses a name such as `om<pid>-<n>-h1` into the process ID and the prefix `om<pid>-<n>-`.
 fn numbered_prefix(name: &str) -> Option<(u32, String)> {
     let mut parts = name.strip_prefix("om")?.splitn(3, '-');
     let pid: u32 = parts.next()?.parse().ok()?;
@@ -132,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn knows_its_own_names_and_no_others() {
+    fn parses_only_numbered_lab_names() {
         assert_eq!(numbered_prefix("om12-3-h1"), Some((12, "om12-3-".to_owned())));
         assert_eq!(numbered_prefix("om12-3"), Some((12, "om12-3-".to_owned())));
         for other in ["om-demo-h1", "omega", "om12", "om12-x-h1", "web12-3-h1"] {

@@ -1,5 +1,5 @@
-//! Two directors as they are usually built, to compare onemac's with: Debian's keepalived moves the shared address from the
-//! active one to the waiting one, and nftables or the kernel's IPVS forwards behind it.
+//! A conventional director pair to compare onemac with. Debian's keepalived moves the VIP from the active to the
+//! standby director, and nftables or IPVS forwards the traffic.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,46 +16,46 @@ use crate::wait::poll_until;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Way in which the packets of a service get to its real servers.
+/// Method for forwarding a service's packets to its real servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// To the server's MAC address; the server answers the client itself.
+    /// Direct routing to the server's MAC address. The server replies directly to the client.
     Direct,
-    /// As `Direct`, wrapped in another packet. By IPVS alone.
+    /// Like `Direct`, but encapsulated in another packet. Only supported with IPVS.
     Tunnel,
-    /// Translated; the servers answer by a gateway address that moves too.
+    /// Destination NAT. The servers reply through a gateway address that fails over along with the VIP.
     Gateway,
-    /// Translated, also the client's address. By nftables alone.
+    /// Destination and source NAT. Only supported with nftables.
     Masqueraded,
 }
 
-/// Part of the kernel that forwards.
+/// The kernel subsystem that forwards packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Behind {
-    /// None: the hosts serve themselves.
+    /// No forwarding. The hosts serve the clients locally.
     Nothing,
-    /// A hash of the client, the same on both hosts.
+    /// nftables, which selects a server by hashing the client address in the same way on both hosts.
     Nftables,
-    /// The kernel's IPVS, which sends its connections to the other host.
+    /// IPVS, which synchronises its connections to the other host.
     Ipvs,
 }
 
-/// Settings of keepalived, which moves the shared address.
+/// Settings for the keepalived pair that manages the VIP.
 #[derive(Clone, Copy, Debug)]
 pub struct Keepalived {
-    /// Time between two adverts of the active host. The other one takes over after three missing ones.
+    /// Interval between the active host's VRRP advertisements. The standby host takes over after missing three.
     pub adverts: Duration,
-    /// Way in which packets get to the servers.
+    /// Method for forwarding packets to the real servers.
     pub way: Way,
-    /// Part of the kernel that forwards them.
+    /// The kernel subsystem that forwards the packets.
     pub behind: Behind,
 }
 
 impl Keepalived {
-    /// Starts the programs on both hosts, the first of which becomes active; returns when it holds the address.
+    /// Starts keepalived on both hosts, and returns once the first host is active and holds the VIP.
     ///
     /// # Errors
-    /// When a part fails.
+    /// Returns an error if any step of the setup fails.
     pub fn start(
         self,
         hosts: &[Host],
@@ -99,7 +99,8 @@ impl Keepalived {
         Ok(started)
     }
 
-    /// The configuration, for version 3 of VRRP, which alone has times below a second.
+    /// Returns the keepalived configuration. It uses VRRP version 3, because only that version supports sub-second
+    /// intervals.
     fn text(self, priority: u8) -> String {
         let instance = |name: &str, device: &str, number: u8, address: Ipv4Addr| {
             let adverts = self.adverts.as_secs_f64();
@@ -136,12 +137,12 @@ impl Keepalived {
         )
     }
 
-    /// Rules that pick a server by a hash of the client, so that it is the same one by either host.
+    /// Returns rules that select a server by hashing the client address, so that both hosts select the same one.
     fn rules(self, host: &Host, servers: &[RealServer], ports: [(&str, u16); 2]) -> String {
         let by_client = |to: &dyn Fn(&RealServer) -> String| {
             let map: Vec<String> =
                 (0..).zip(servers).map(|(n, server): (u8, _)| format!("{n} : {}", to(server))).collect();
-            // Without a seed each host would have one of its own.
+            // Without an explicit seed, each host would use a different one.
             format!("jhash ip saddr mod {} seed 0x1 map {{ {} }}", servers.len(), map.join(", "))
         };
         let (vip, own) = (addr::VIP4, host.mac());
@@ -157,7 +158,8 @@ impl Keepalived {
                  ether daddr set {} ether saddr set {own} fwd to eth0; }}; }}",
                 by_client(&RealServer::mac)
             ),
-            // A packet that a server sends before its client does would otherwise begin a connection of its own.
+            // Without this rule, a packet that a server sends before its client does would create a separate conntrack
+            // entry.
             Way::Gateway => {
                 translate
                     + " chain on { type filter hook forward priority 0; iifname eth1 ct state new drop; }\n}"

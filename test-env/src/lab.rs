@@ -1,4 +1,4 @@
-//! A whole lab: its plan, its construction, and waits for its cluster.
+//! Describes and builds a lab, and waits for its cluster to converge.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,46 +19,47 @@ use crate::netns::Netns;
 use crate::topology::{self, Bystanders};
 use crate::wait::{Hopeless, poll_until};
 
-/// Time limit for a cluster to agree. Generous: other work may hold both cores.
+/// Timeout for a cluster to converge. It is generous because other work may be using both cores.
 const SETTLE: Duration = Duration::from_secs(60);
 
-/// Plan of a lab.
+/// Describes the lab to build.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The cluster; one namespace is made for each of its hosts, which must be named `h1`, `h2`, ….
+    /// The cluster configuration. One namespace is created for each host, and the hosts must be named `h1`, `h2` and so
+    /// on.
     pub definition: Definition,
-    /// Every host has a second card, on a network for gossip alone.
+    /// Whether every host has a second interface on a dedicated gossip network.
     pub gossip_network: bool,
-    /// If set, a second router stands before the clients, and its link to them has this MTU.
+    /// If set, a second router is placed in front of the clients, and its link to them has this MTU.
     pub narrow_mtu: Option<u16>,
-    /// If set, the namespaces are named `om-LABEL-…` instead of by number and process, an older lab of that name is removed
-    /// first, and [`Lab::keep`] works.
+    /// If set, the namespaces are named `om-LABEL-…` instead of after the process ID and a counter, any older lab with
+    /// that name is removed first, and [`Lab::keep`] can be used.
     pub label: Option<String>,
 }
 
 impl Plan {
-    /// `count` equal hosts with default settings.
+    /// Returns a plan with `count` identical hosts and default settings.
     #[must_use]
     pub fn hosts(count: u8) -> Self {
         let definition = Definition::equal_hosts(count);
         Self { definition, gossip_network: false, narrow_mtu: None, label: None }
     }
 
-    /// The same hosts with another lease than the default, which a busy machine may not keep.
+    /// Sets the lease. This is useful when a busy machine might not renew the default lease in time.
     #[must_use]
     pub fn lease(mut self, lease: &str) -> Self {
         self.definition.lease = Some(lease.to_owned());
         self
     }
 
-    /// The same hosts in this link mode.
+    /// Sets the link mode.
     #[must_use]
     pub fn link(mut self, link: &str) -> Self {
         self.definition.more += &format!("link: {link}\n");
         self
     }
 
-    /// The same hosts, with a network for gossip alone.
+    /// Adds a dedicated gossip network.
     #[must_use]
     pub fn gossip_apart(mut self) -> Self {
         self.definition.gossip_apart();
@@ -67,10 +68,11 @@ impl Plan {
     }
 }
 
-/// A lab. Dropping it removes everything; so does the death of this process.
+/// A running lab. Everything is removed when it is dropped or when this process dies.
 #[derive(Debug)]
 pub struct Lab {
-    // The order matters: programs end first, then the janitor removes their namespaces and directory.
+    // The field order matters for dropping: processes are terminated first, then the janitor removes their namespaces
+    // and directory.
     hosts: Vec<Host>,
     bystanders: Bystanders,
     switch: Switch,
@@ -80,15 +82,15 @@ pub struct Lab {
     janitor: Janitor,
 }
 
-/// The secret of every lab's cluster. Only tests depend on it.
+/// The cluster secret that every lab uses. It is for tests only.
 const SECRET: &str = "6f6e656d6163206c61622c206e6f742061207365637265742c20666f72207465";
 
-/// Limit on the neighbours that the kernel remembers in all namespaces together (net.ipv4.neigh.default.gc_thresh3), and the
-/// number that the lab's other machines need.
+/// The kernel's limit on neighbour entries across all namespaces (`net.ipv4.neigh.default.gc_thresh3`), and the number
+/// of entries that the lab's other machines need.
 const NEIGHBOURS: (usize, usize) = (1024, 128);
 
-/// Gives the hosts of a large lab permanent entries for each other's MAC addresses, which do not count for the limit. Learned
-/// ones would exceed it, and datagrams would be lost that separate machines do not lose.
+/// Gives the hosts of a large lab permanent neighbour entries for each other, which do not count towards the limit.
+/// Dynamic entries would exceed it and cause packet loss that would not occur on separate machines.
 fn introduce(hosts: &[Host]) -> Result<()> {
     let (room, others) = NEIGHBOURS;
     if hosts.len() * hosts.len() <= room - others {
@@ -100,10 +102,11 @@ fn introduce(hosts: &[Host]) -> Result<()> {
 }
 
 impl Lab {
-    /// Builds the network and writes the hosts' files. No nameserver and no agent runs yet.
+    /// Builds the network and writes the hosts' files, without starting any DNS servers or agents.
     ///
     /// # Errors
-    /// When the caller is not root or a tool is missing. The parts built by then are removed.
+    /// Returns an error if the caller is not root or a required tool is missing. Anything built up to that point is
+    /// removed.
     pub fn build(plan: &Plan) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(1);
         let hosts = plan.definition.hosts.len();
@@ -121,12 +124,13 @@ impl Lab {
         let dir = janitor::directory(&prefix);
         let lock = plan.label.as_ref().map(|_| janitor::lock(&prefix)).transpose()?;
         if lock.is_some() {
-            // A lab of that name that was kept.
+            // Remove any lab with this name that an earlier run kept.
             janitor::remove(&prefix)?;
         }
         let janitor = Janitor::hire(&prefix, &dir, lock)?;
         fs::create_dir_all(&dir).with_context(|| format!("could not make {}", dir.display()))?;
-        // A tmpfs like /run: an agent waits for its run directory, and the disk is slow while a machine has just built the tests.
+        // Use a tmpfs, as for `/run`. An agent blocks on I/O in its run directory, and the disk is slow just after the
+        // tests have been built.
         let mount = ["-t", "tmpfs", "-o", "mode=755", "onemac-lab"];
         command::finish(Command::new("mount").args(mount).arg(&dir))?;
         let bystanders = topology::build(&prefix, plan.narrow_mtu)?;
@@ -151,10 +155,10 @@ impl Lab {
         Ok(Self { hosts, bystanders, switch, definition: plan.definition.clone(), prefix, dir, janitor })
     }
 
-    /// Builds the lab, starts a nameserver and an agent on every host, and waits until the cluster agrees.
+    /// Builds the lab, starts a DNS server and an agent on every host, and waits until the cluster has converged.
     ///
     /// # Errors
-    /// When a part fails or the cluster does not settle; the state of every host is then printed.
+    /// Returns an error if a step fails or the cluster does not converge. The state of every host is then printed.
     pub fn start(plan: &Plan) -> Result<Self> {
         let lab = Self::build(plan)?;
         lab.start_nameservers()?;
@@ -163,115 +167,115 @@ impl Lab {
         Ok(lab)
     }
 
-    /// Starts the nameserver of every host.
+    /// Starts the DNS server on every host.
     ///
     /// # Errors
-    /// At the first one that does not start.
+    /// Returns an error as soon as one fails to start.
     pub fn start_nameservers(&self) -> Result<()> {
         self.hosts.iter().try_for_each(Host::start_nameserver)
     }
 
-    /// Starts the [`crate::numbered`] server of every host.
+    /// Starts the [`crate::numbered`] server on every host.
     ///
     /// # Errors
-    /// At the first one that does not start.
+    /// Returns an error as soon as one fails to start.
     pub fn start_responders(&self) -> Result<()> {
         self.hosts.iter().try_for_each(Host::start_responder)
     }
 
-    /// Starts the [`crate::tcp`] server of every host.
+    /// Starts the [`crate::tcp`] server on every host.
     ///
     /// # Errors
-    /// At the first one that does not start.
+    /// Returns an error as soon as one fails to start.
     pub fn start_echoes(&self) -> Result<()> {
         self.hosts.iter().try_for_each(Host::start_echo)
     }
 
-    /// Starts the agent of every host.
+    /// Starts the agent on every host.
     ///
     /// # Errors
-    /// At the first one that cannot be started.
+    /// Returns an error as soon as one fails to start.
     pub fn start_agents(&self) -> Result<()> {
         progress::tell("starting the agents");
         self.hosts.iter().try_for_each(Host::start_agent)
     }
 
-    /// The hosts, in the order of their names.
+    /// Returns the hosts, ordered by name.
     #[must_use]
     pub fn hosts(&self) -> &[Host] {
         &self.hosts
     }
 
-    /// Host `h<number>`.
+    /// Returns the host `h<number>`.
     ///
     /// # Panics
-    /// When the lab has no such host.
+    /// Panics if the lab has no such host.
     #[must_use]
     pub fn host(&self, number: usize) -> &Host {
         &self.hosts[number - 1]
     }
 
-    /// The host of that name.
+    /// Returns the host with the given name.
     ///
     /// # Errors
-    /// When there is none.
+    /// Returns an error if there is no such host.
     pub fn host_named(&self, name: &str) -> Result<&Host> {
         self.hosts.iter().find(|host| host.name() == name).with_context(|| format!("no host {name}"))
     }
 
-    /// The switch.
+    /// Returns the switch.
     #[must_use]
     pub fn switch(&self) -> &Switch {
         &self.switch
     }
 
-    /// The clients' machine.
+    /// Returns the namespace that the clients run in.
     #[must_use]
     pub fn clients(&self) -> &Netns {
         &self.bystanders.clients
     }
 
-    /// The router on the LAN.
+    /// Returns the router on the LAN.
     #[must_use]
     pub fn router(&self) -> &Netns {
         &self.bystanders.router
     }
 
-    /// The router before the narrow link, if the plan has one.
+    /// Returns the router in front of the low-MTU link, if the plan has one.
     #[must_use]
     pub fn far_router(&self) -> Option<&Netns> {
         self.bystanders.far_router.as_ref()
     }
 
-    /// The machine on the LAN that is no cluster member.
+    /// Returns the machine on the LAN that is not a cluster member.
     #[must_use]
     pub fn neighbour(&self) -> &Netns {
         &self.bystanders.neighbour
     }
 
-    /// The cluster definition of the hosts.
+    /// Returns the cluster configuration.
     #[must_use]
     pub fn definition(&self) -> &Definition {
         &self.definition
     }
 
-    /// Prefix of the names of all namespaces of this lab.
+    /// Returns the name prefix shared by all namespaces of this lab.
     #[must_use]
     pub fn prefix(&self) -> &str {
         &self.prefix
     }
 
-    /// Directory of the lab's files.
+    /// Returns the directory that holds the lab's files.
     #[must_use]
     pub fn dir(&self) -> &std::path::Path {
         &self.dir
     }
 
-    /// Waits for a condition and returns the time that it took.
+    /// Waits for a condition and returns how long that took.
     ///
     /// # Errors
-    /// When it does not come true within `limit`; then the state of the whole lab is printed on standard error, and the error
-    /// names the condition and the reason why the last check failed.
+    /// Returns an error if the condition is not met within `limit`. The error names the condition and the reason why
+    /// the last check failed, and the state of the whole lab is printed to standard error.
     pub fn wait_until(
         &self,
         what: &str,
@@ -286,21 +290,21 @@ impl Lab {
             .with_context(|| format!("waited for: {what}"))
     }
 
-    /// Waits until all living agents agree and own every slice once between them.
+    /// Waits until all running agents have the same view and every slice has exactly one owner.
     ///
     /// # Errors
-    /// When they do not within a minute.
+    /// Returns an error if that does not happen within a minute.
     pub fn wait_settled(&self) -> Result<Duration> {
         self.wait_until("the cluster agrees and every slice has one owner", SETTLE, || self.is_settled())
     }
 
-    /// As [`Self::wait_settled`], for a cluster that may not settle: nothing is printed if it does not.
+    /// Like [`Self::wait_settled`], but prints nothing on failure. Use it for a cluster that might not converge.
     ///
     /// # Errors
-    /// With the missing condition.
+    /// Returns an error that names the unmet condition.
     pub fn settles_within(&self, limit: Duration) -> Result<()> {
         progress::tell("waiting for the cluster to converge");
-        // Many agents on one machine need their time to agree.
+        // Poll less often in a large cluster, because the agents need the CPU time to converge.
         let pause = Duration::from_millis(10) * self.hosts.len() as u32;
         let look = || {
             std::thread::sleep(pause);
@@ -309,7 +313,7 @@ impl Lab {
         poll_until(limit, look).map(drop)
     }
 
-    /// Whether the living agents agree; the error names the missing condition.
+    /// Checks whether the running agents have converged. If not, the error names the unmet condition.
     fn is_settled(&self) -> Result<bool> {
         let living: BTreeSet<String> =
             self.hosts.iter().filter(|host| host.agent_is_living()).map(Host::name).collect();
@@ -360,10 +364,11 @@ impl Lab {
         Ok(true)
     }
 
-    /// Lets a lab that has a label stand, with everything running, when this process ends.
+    /// Leaves a labelled lab and all of its processes running after this process exits.
     ///
     /// # Errors
-    /// When the lab has no label: its programs would die with the thread that started them.
+    /// Returns an error if the lab has no label, because its processes would then die with the thread that started
+    /// them.
     pub fn keep(mut self) -> Result<()> {
         ensure!(self.prefix.starts_with("om-"), "only a lab with a label can be kept");
         self.janitor.dismiss()?;
@@ -374,10 +379,10 @@ impl Lab {
     }
 }
 
-/// Number of slices of the first service that a host's kernel accepts, by the host's own status.
+/// Returns the number of slices of the first service that a host's kernel accepts, according to the host's own status.
 ///
 /// # Errors
-/// When the status has no such number.
+/// Returns an error if the status does not contain that number.
 pub fn owned_slices(status: &Value) -> Result<u64> {
     let owned = &status["services"][0]["owned"];
     owned.as_u64().with_context(|| format!("no number of owned slices in services: {}", status["services"]))

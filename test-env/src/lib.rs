@@ -1,14 +1,14 @@
-//! The lab in which onemac meets real packets.
+//! A network lab for testing onemac with real packets.
 //!
-//! Hosts are network namespaces on a Linux bridge. A router joins that LAN to a client network whose
-//! one machine owns whole address ranges, so hundreds of clients are cheap. A nameserver of Debian on every host gives the host's
-//! name in every answer. Everything is made at run time under a prefix of its own and removed again, however the run ends.
+//! Hosts are network namespaces on a Linux bridge. A router connects that LAN to a client network, where a single
+//! machine owns whole address ranges, so hundreds of clients are cheap to simulate. Every host runs a DNS server from
+//! Debian that includes the host's name in each reply. Everything is created at runtime under a unique prefix, and is
+//! removed no matter how the run ends.
 //!
-//! Not in this crate: a simulator (no fake time, no fake network), or anything that the daemon
-//! itself uses.
+//! This crate is not a simulator: it uses neither fake time nor a fake network. The daemon itself uses nothing from it.
 //!
-//! Start reading at [`Lab`]: [`Plan`] describes a lab, [`Host`] is one cluster member,
-//! [`dns::Prober`] are the clients, [`Capture`] is the wire tap.
+//! Start with [`Lab`]. A [`Plan`] describes a lab, a [`Host`] is a cluster member, [`dns::Prober`] runs the clients,
+//! and [`Capture`] captures packets.
 
 mod agent;
 mod arrivals;

@@ -1,43 +1,44 @@
-//! Datagrams that the switch loses: nftables rules at its ports, in a table of the lab's own.
+//! Injects packet loss with nftables rules on the switch ports, in a table that belongs to the lab.
 //!
-//! At the switch and not on the host: a program is told of packets that its own host's rules drop, and the agent sees other rules
-//! on the host. A lossy wire has neither effect.
+//! The rules are on the switch rather than on the host for two reasons: a process gets an error when its own host's
+//! rules drop a packet, and the agent would notice foreign rules on the host. A real lossy link has neither effect.
 
 use anyhow::{Result, ensure};
 
 use crate::bridge::Switch;
 
-/// The lab's table, without any rules of the agents.
+/// Name of the lab's own table, which contains none of the agents' rules.
 const TABLE: &str = "lab";
-/// Match for gossip. Datagrams to that port of the shared addresses are delivery probes, which must be lost with clients'
-/// packets.
+/// nft expression that matches gossip. It excludes datagrams to the same port on the VIPs, because those are delivery
+/// probes, which must be dropped together with client traffic.
 const GOSSIP: &str = "ip daddr != 192.0.2.53 udp dport 7946";
 
-/// Direction of the loss.
+/// The direction in which frames are dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// Frames that the host sends.
+    /// Frames sent by the host.
     From,
-    /// Frames to the host.
+    /// Frames sent to the host.
     To,
 }
 
-/// Frames that are lost.
+/// The kind of traffic to drop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum What {
     /// The agents' UDP datagrams.
     Gossip,
-    /// All messages between agents: gossip, and their frames on the service wire.
+    /// All messages between agents, both gossip datagrams and frames on the service network.
     Words,
-    /// Every frame, as if the wire were broken beyond the port: the host still sees its carrier.
+    /// Every frame, as if the link were broken beyond the switch port. The host still has a carrier.
     Frames,
 }
 
 impl Switch {
-    /// Loses this percentage (1 to 100) of the frames that pass a port in one direction, until [`Self::lose_nothing`].
+    /// Drops the given percentage (1 to 100) of the frames that pass a port in one direction, until
+    /// [`Self::lose_nothing`] is called.
     ///
     /// # Errors
-    /// When there is no such port, or no such share.
+    /// Returns an error if the port does not exist or the percentage is out of range.
     pub fn lose(&self, port: &str, way: Way, what: What, percent: u8) -> Result<()> {
         ensure!((1..=100).contains(&percent), "{percent} per cent cannot be lost");
         let last = percent - 1;
@@ -61,10 +62,10 @@ impl Switch {
         self.netns().run("nft", &[&commands]).map(drop)
     }
 
-    /// Ends all losses.
+    /// Removes all injected packet loss.
     ///
     /// # Errors
-    /// When there were none.
+    /// Returns an error if none was configured.
     pub fn lose_nothing(&self) -> Result<()> {
         self.netns().run("nft", &["delete", "table", "netdev", TABLE]).map(drop)
     }

@@ -20,7 +20,7 @@ pub const RETRY_LOG: &str = "ONEMAC_RETRY_LOG";
 /// No other error is retried, and neither is an attempt that saw a [`SafetyViolation`].
 ///
 /// # Errors
-/// The error of the last attempt.
+/// Returns the error of the last attempt.
 pub fn undisturbed<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
     for _ in 1..MAX_ATTEMPTS {
         SafetyViolation::take_recorded();
@@ -72,11 +72,12 @@ impl Disturbance {
     }
 }
 
-/// The frames that all processors have dropped since the machine started because their queue of `netdev_max_backlog`
-/// frames was full: the second column of `/proc/net/softnet_stat`, hexadecimal, one line a processor.
+/// Returns the number of frames that all CPUs have dropped since boot because their backlog queue
+/// (`netdev_max_backlog`) was full. This is the second hexadecimal column of `/proc/net/softnet_stat`, which has one
+/// line per CPU.
 ///
 /// # Errors
-/// When the kernel does not report them.
+/// Returns an error if the kernel does not report this counter.
 pub fn backlog_drops() -> Result<u64> {
     let stat = fs::read_to_string("/proc/net/softnet_stat")?;
     let second = |line: &str| line.split_whitespace().nth(1).and_then(|n| u64::from_str_radix(n, 16).ok());

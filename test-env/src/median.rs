@@ -1,7 +1,7 @@
-/// The value in the middle, or the mean of the two in the middle.
+/// Returns the median. For an even number of values, this is the mean of the two middle ones.
 ///
 /// # Panics
-/// When there are no values.
+/// Panics if `all` is empty.
 #[must_use]
 pub fn median(mut all: Vec<f64>) -> f64 {
     all.sort_by(f64::total_cmp);

@@ -1,4 +1,4 @@
-//! Programs that take all the processor time they get, at every priority below the agent's.
+//! CPU-bound processes at every scheduling priority below the agent's.
 
 use std::process::Command;
 
@@ -7,8 +7,9 @@ use anyhow::Result;
 use crate::lab::Lab;
 use crate::process::Process;
 
-/// Commands by which each program sets its own priority: ordinary ones from the lowest to the highest, batch and idle ones. The
-/// agent has the lowest real-time priority, so these are all classes below it.
+/// Commands with which each process sets its own priority: normal scheduling from the lowest to the highest priority,
+/// then batch and idle scheduling. The agent runs at the lowest real-time priority, so these cover every class below
+/// it.
 const KINDS: &[&str] = &[
     "renice -n 19 -p $$",
     "renice -n 0 -p $$",
@@ -17,17 +18,17 @@ const KINDS: &[&str] = &[
     "chrt --idle --pid 0 $$",
 ];
 
-/// Programs of each kind. Dropping it ends them.
+/// CPU-bound processes of each kind. They are terminated on drop.
 #[derive(Debug)]
 pub struct Hogs {
     _hogs: Vec<Process>,
 }
 
 impl Hogs {
-    /// Starts as many of each kind as there are processors.
+    /// Starts one process of each kind per CPU.
     ///
     /// # Errors
-    /// When a program cannot be started.
+    /// Returns an error if a process cannot be started.
     pub fn start(lab: &Lab) -> Result<Self> {
         let processors = std::thread::available_parallelism()?.get();
         let start = |kind: &&str| {

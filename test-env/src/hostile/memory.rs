@@ -1,8 +1,8 @@
-//! Too little memory: the agents share a cgroup of a small limit with programs that need more than that, or programs write more
-//! than the whole machine has.
+//! Creates memory pressure. Either the agents share a small cgroup with processes that need more memory than its limit,
+//! or other processes write to more memory than the whole machine has.
 //!
-//! Swap is used if the machine has it; none is made. Without it, the agents lose only pages that can be read again from a file
-//! (programs among them), and the rest of the machine is not affected.
+//! Existing swap is used, but none is created. Without swap, the agents only lose file-backed pages (including their
+//! executables), and the rest of the machine is unaffected.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -16,33 +16,33 @@ use nix::unistd::Pid;
 use crate::lab::Lab;
 use crate::process::Process;
 
-/// Limit of the cgroup in bytes, for four agents and the eaters together.
+/// Memory limit of the cgroup in bytes, shared by four agents and the memory hogs.
 const LIMIT: u64 = 128 << 20;
-/// Size of the file that is read again and again, in bytes.
+/// Size of the file that is read repeatedly, in bytes.
 const FILE: u64 = 1 << 30;
-/// The option with which the running program calls [`write_memory`].
+/// The command-line option that makes the current executable call [`write_memory`].
 const WRITE_MEMORY: &str = "--write-memory";
-/// Bytes that each process writes, of those that together write more than the machine has.
+/// Number of bytes that each writer process writes. Together, the writers exceed the machine's memory.
 const WRITTEN_BY_EACH: u64 = 128 << 20;
-/// Time limit until the machine swaps; an emulated one takes long to write that much.
+/// Timeout for the machine to start swapping. An emulated machine takes a long time to write that much memory.
 const SWAPS_WITHIN: Duration = Duration::from_secs(300);
-/// Size of a page, the kernel's unit, in bytes.
+/// The kernel's page size in bytes.
 const PAGE: u64 = 4096;
 
-/// A cgroup under pressure. Dropping it ends the eaters, lets the agents out and removes the group.
+/// A cgroup under memory pressure. Dropping it terminates the memory hogs, moves the agents out and removes the cgroup.
 #[derive(Debug)]
 pub struct Pressure {
     eaters: Vec<Process>,
     group: PathBuf,
-    /// Description of the pressure.
+    /// Human-readable description of the memory pressure.
     pub what: String,
 }
 
 impl Pressure {
-    /// Puts all agents of a lab under pressure.
+    /// Puts all agents of a lab under memory pressure.
     ///
     /// # Errors
-    /// When this machine has no memory cgroups, or they cannot be changed.
+    /// Returns an error if memory cgroups are unavailable or cannot be modified.
     pub fn start(lab: &Lab) -> Result<Self> {
         let v1 = Path::new("/sys/fs/cgroup/memory");
         let root = if v1.is_dir() { v1 } else { Path::new("/sys/fs/cgroup") };
@@ -56,7 +56,7 @@ impl Pressure {
         let limit = if v1.is_dir() { "memory.limit_in_bytes" } else { "memory.max" };
         pressure.write(limit, LIMIT)?;
         if v1.is_dir() {
-            // The agents' present memory is charged to the group too: their own, and the files that they map.
+            // Also charge the agents' existing memory to the cgroup, both anonymous pages and mapped files.
             let _ = pressure.write("memory.move_charge_at_immigrate", 3);
         }
         for pid in lab.hosts().iter().filter_map(|host| host.agent_pid()) {
@@ -65,12 +65,13 @@ impl Pressure {
         let file = lab.dir().join("eaten");
         File::create(&file)?.set_len(FILE)?;
         let read = format!("while :; do cat {} >/dev/null; done", file.display());
-        // dd's buffer is its own memory, written again and again. It exceeds the limit only if it can be swapped out.
+        // dd repeatedly writes to its buffer, which is anonymous memory. Let it exceed the limit only if it can be
+        // swapped out.
         let own = if swap { LIMIT } else { LIMIT / 4 };
         let write = format!("while :; do dd if=/dev/zero of=/dev/null bs={own} count=50 2>/dev/null; done");
         for script in [&read, &write] {
             let mut command = Command::new("sh");
-            // The programs join the group before they use memory.
+            // Each process joins the cgroup before it allocates memory.
             let join = format!("echo $$ > {}/cgroup.procs", pressure.group.display());
             command.args(["-c", &format!("{join} && {script}")]);
             let log = lab.dir().join("eaters.log");
@@ -110,9 +111,10 @@ impl Drop for Pressure {
     }
 }
 
-/// Writes this many bytes of memory again and again, until the process ends.
+/// Repeatedly writes to `bytes` bytes of memory until the process is terminated.
 ///
-/// No page is all zeros: Linux 6.12 only records that such a page was, and writes nothing to the disk.
+/// No page is left all zeros, because Linux 6.12 only records the existence of such a page instead of writing it to
+/// swap.
 pub fn write_memory(bytes: usize) -> ! {
     let mut memory = vec![0_u8; bytes];
     for turn in (1..=u8::MAX).cycle() {
@@ -122,7 +124,7 @@ pub fn write_memory(bytes: usize) -> ! {
     unreachable!("a cycle has no end")
 }
 
-/// A machine that swaps, with everything on it. Dropping it ends the writers.
+/// Keeps the whole machine swapping. The writer processes are terminated on drop.
 #[derive(Debug)]
 pub struct Swapping {
     _writers: Vec<Process>,
@@ -131,10 +133,11 @@ pub struct Swapping {
 }
 
 impl Swapping {
-    /// Starts programs that write half as much more memory than the machine has, again and again; returns when it swaps.
+    /// Starts processes that repeatedly write to 1.5 times the machine's memory, and returns once the machine is
+    /// swapping.
     ///
     /// # Errors
-    /// When the machine has too little swap for that, or does not swap in spite of it.
+    /// Returns an error if the machine has too little swap space or does not start swapping.
     pub fn start(lab: &Lab) -> Result<Self> {
         let (memory, swap) = (meminfo("MemTotal")?, meminfo("SwapFree")?);
         let wanted = memory + memory / 2;
@@ -143,8 +146,8 @@ impl Swapping {
         let program = std::env::current_exe().context("no program to write memory")?;
         let writers = (0..wanted / WRITTEN_BY_EACH).map(|_| {
             let mut command = Command::new("sh");
-            // These processes are the first to be killed if that memory runs out too; and they have an ordinary priority,
-            // whatever that of the caller is.
+            // Make these processes the OOM killer's first choice in case swap runs out too, and give them a normal
+            // priority regardless of the caller's.
             let script = "echo 1000 >/proc/self/oom_score_adj; exec nice -n 20 \"$0\" \"$@\"";
             command.args(["-c", script]).arg(&program).args([
                 "hostile",
@@ -160,10 +163,10 @@ impl Swapping {
         Ok(swapping)
     }
 
-    /// Numbers of bytes swapped since the writers began.
+    /// Returns swap statistics for the time since the writers started.
     ///
     /// # Errors
-    /// When the kernel does not report what it swaps, or an agent does not run.
+    /// Returns an error if the kernel does not report swap activity or an agent is not running.
     pub fn so_far(&self, lab: &Lab) -> Result<SoFar> {
         let now = Swapped::now()?;
         let mut agents = Vec::new();
@@ -183,7 +186,7 @@ impl Swapping {
     }
 }
 
-/// Numbers of bytes that a machine has swapped.
+/// Swap statistics of the machine, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct SoFar {
     written: u64,
@@ -191,7 +194,7 @@ pub struct SoFar {
     out: u64,
     back: u64,
     agents_locked: u64,
-    /// Swapped bytes of the agents' own memory: 0 as long as all of it is locked.
+    /// Number of bytes of the agents' own memory that are swapped out. This is 0 as long as all of it is locked.
     pub agents_out: u64,
 }
 
@@ -227,7 +230,7 @@ impl Residence {
     }
 }
 
-/// Pages that the kernel has swapped since it started.
+/// Number of pages that the kernel has swapped out and in since boot.
 #[derive(Debug)]
 struct Swapped {
     out: u64,
@@ -242,7 +245,7 @@ impl Swapped {
     }
 }
 
-/// A line of /proc/meminfo, in bytes.
+/// Returns a value from `/proc/meminfo`, in bytes.
 fn meminfo(name: &str) -> Result<u64> {
     let text = fs::read_to_string("/proc/meminfo").context("no /proc/meminfo")?;
     Ok(number_after(&text, &format!("{name}:"))? << 10)

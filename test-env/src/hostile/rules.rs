@@ -1,4 +1,4 @@
-//! Another program's firewall: a table of some thousand addresses, written anew and listed all the time.
+//! Simulates a third-party firewall that continuously reloads and lists a table with thousands of addresses.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use onemac_testkit::command;
 use crate::lab::Lab;
 use crate::netns::Netns;
 
-/// Time from one load to the next.
+/// Interval between two loads of the table.
 const EVERY: Duration = Duration::from_secs(1);
 
 /// Results of the loads and listings.
@@ -20,17 +20,17 @@ const EVERY: Duration = Duration::from_secs(1);
 pub struct Rounds {
     /// Number of times that the table was loaded and listed.
     pub done: usize,
-    /// Number of times that one of the two failed.
+    /// Number of rounds in which the load or the listing failed.
     pub failed: usize,
-    /// Error of the first failure.
+    /// Error message of the first failure.
     pub why: Option<String>,
-    /// Longest time of a load.
+    /// Duration of the slowest load.
     pub slowest_load: Duration,
-    /// Longest time of `nft list ruleset`.
+    /// Duration of the slowest `nft list ruleset`.
     pub slowest_list: Duration,
 }
 
-/// Loads a foreign table on every host every second, and lists all rules. Ends when dropped.
+/// Loads a third-party table and lists the ruleset once per second on every host. It stops when dropped.
 #[derive(Debug)]
 pub struct ForeignRules {
     stop: Arc<AtomicBool>,
@@ -38,7 +38,7 @@ pub struct ForeignRules {
 }
 
 impl ForeignRules {
-    /// Starts, with this many addresses on each host.
+    /// Starts loading a table with the given number of addresses on each host.
     #[must_use]
     pub fn start(lab: &Lab, addresses: u32) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
@@ -51,10 +51,10 @@ impl ForeignRules {
         Self { stop, threads }
     }
 
-    /// Ends, and returns the results of all hosts together.
+    /// Stops, and returns the combined results of all hosts.
     ///
     /// # Errors
-    /// When a thread has panicked.
+    /// Returns an error if a thread panicked.
     pub fn stop(mut self) -> Result<Rounds> {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = Rounds::default();
@@ -76,9 +76,10 @@ impl Drop for ForeignRules {
     }
 }
 
-/// Makes the rules as firewalls do: one transaction removes the former table and adds the new one.
+/// Builds a script that replaces the table the way firewalls do, by deleting the old one and adding the new one in a
+/// single transaction.
 fn table(addresses: u32) -> String {
-    // Every second address, so that the kernel joins none.
+    // Use every other address, so that the kernel cannot merge them into ranges.
     let elements: Vec<String> =
         (0..addresses).map(|n| std::net::Ipv4Addr::from(0x0a00_0000 + 2 * n).to_string()).collect();
     format!(
@@ -95,7 +96,7 @@ fn repeat(netns: &Netns, text: &str, stop: &AtomicBool) -> Rounds {
         let loaded = command::finish_with_input(netns.command("nft").args(["-f", "-"]), text).map(drop);
         rounds.slowest_load = rounds.slowest_load.max(began.elapsed());
         let began_to_list = Instant::now();
-        // A listing that does not end is given up.
+        // Time out a listing that does not finish.
         let listed = list(netns.command("timeout").args(["30", "nft", "list", "ruleset"]));
         rounds.slowest_list = rounds.slowest_list.max(began_to_list.elapsed());
         rounds.done += 1;
@@ -117,7 +118,7 @@ fn list(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// The first line of an error, without its input of thousands of addresses.
+/// Returns the first line of an error, to omit the input with its thousands of addresses.
 fn first_line(error: &anyhow::Error) -> String {
     format!("{:#}", error.root_cause()).lines().next().unwrap_or_default().to_owned()
 }

@@ -1,4 +1,4 @@
-//! Readers that stop reading: of an agent's log, and of its messages to systemd.
+//! Readers of an agent's log and systemd notifications that can be made to stall.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -15,7 +15,7 @@ use anyhow::{Context, Result};
 use nix::fcntl::OFlag;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-/// Time after which a reader checks whether it is to stall, or to end.
+/// Interval at which a reader checks whether it should stall or exit.
 const LOOK: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Default)]
@@ -30,7 +30,8 @@ impl Wishes {
     }
 }
 
-/// A pipe that carries an agent's log to a file, until its reader stalls. Dropping it ends the reader.
+/// A pipe that copies an agent's log to a file until its reader is stalled. The reader exits when this value is
+/// dropped.
 #[derive(Debug)]
 pub struct LogPipe {
     write: OwnedFd,
@@ -38,10 +39,10 @@ pub struct LogPipe {
 }
 
 impl LogPipe {
-    /// Opens the pipe; its output is appended to `log`.
+    /// Opens the pipe and appends its output to `log`.
     ///
     /// # Errors
-    /// When the pipe cannot be made, or the file cannot be opened.
+    /// Returns an error if the pipe cannot be created or the file cannot be opened.
     pub fn lay(log: &Path) -> Result<Self> {
         let mut log = OpenOptions::new().create(true).append(true).open(log)?;
         let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
@@ -57,7 +58,7 @@ impl LogPipe {
                         continue;
                     }
                     let Ok(length @ 1..) = read.read(&mut buffer) else { return };
-                    // If the log cannot be written, the missing lines show it.
+                    // Ignore write errors, which will show up as missing log lines.
                     let _ = log.write_all(&buffer[..length]);
                 }
             }
@@ -65,23 +66,23 @@ impl LogPipe {
         Ok(Self { write, wishes })
     }
 
-    /// The end for the agent to write to.
+    /// Returns the write end of the pipe, for the agent to use.
     ///
     /// # Errors
-    /// When there are too many open files.
+    /// Returns an error if there are too many open files.
     pub fn end(&self) -> Result<OwnedFd> {
         Ok(self.write.try_clone()?)
     }
 
-    /// Stops the reader and fills the pipe: the next line finds no room.
+    /// Stalls the reader and fills the pipe, so that there is no room for the next line.
     ///
     /// # Errors
-    /// When the pipe cannot be opened once more.
+    /// Returns an error if the pipe cannot be reopened.
     pub fn stall(&self) -> Result<()> {
         self.wishes.stall.store(true, Ordering::Relaxed);
-        // The reader has finished its last read by then.
+        // Wait for the reader to finish its last read.
         sleep(LOOK * 5);
-        // Through another descriptor, so that the agent's stays a blocking one.
+        // Reopen the pipe, so that the agent's descriptor stays in blocking mode.
         let mut filler = OpenOptions::new()
             .write(true)
             .custom_flags(OFlag::O_NONBLOCK.bits())
@@ -92,7 +93,7 @@ impl LogPipe {
         Ok(())
     }
 
-    /// Lets the reader go on.
+    /// Resumes reading.
     pub fn resume(&self) {
         self.wishes.stall.store(false, Ordering::Relaxed);
     }
@@ -109,7 +110,7 @@ fn readable(file: &File) -> bool {
     poll(&mut fds, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
 }
 
-/// A substitute for systemd that reads a socket, until it stalls. Dropping it ends it.
+/// A fake systemd that reads the notification socket until it is stalled. It stops when dropped.
 #[derive(Debug)]
 pub struct Supervisor {
     path: PathBuf,
@@ -118,10 +119,10 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// Begins to listen at a new socket.
+    /// Starts listening on a new socket.
     ///
     /// # Errors
-    /// When the path exists already.
+    /// Returns an error if the path already exists.
     pub fn listen(path: &Path) -> Result<Self> {
         let socket = UnixDatagram::bind(path).with_context(|| format!("no socket at {}", path.display()))?;
         socket.set_read_timeout(Some(LOOK))?;
@@ -142,24 +143,24 @@ impl Supervisor {
         Ok(Self { path: path.to_owned(), heard, wishes })
     }
 
-    /// The variable by which an agent finds the socket.
+    /// Returns the environment variable that points an agent to the socket.
     #[must_use]
     pub fn environment(&self) -> (String, std::ffi::OsString) {
         ("NOTIFY_SOCKET".to_owned(), self.path.clone().into())
     }
 
-    /// Number of messages read.
+    /// Returns the number of messages received.
     #[must_use]
     pub fn heard(&self) -> usize {
         self.heard.load(Ordering::Relaxed)
     }
 
-    /// Stops reading; the queue fills.
+    /// Stops reading, so that the socket's queue fills up.
     pub fn stall(&self) {
         self.wishes.stall.store(true, Ordering::Relaxed);
     }
 
-    /// Reads again.
+    /// Resumes reading.
     pub fn resume(&self) {
         self.wishes.stall.store(false, Ordering::Relaxed);
     }
@@ -177,7 +178,7 @@ mod tests {
     use crate::wait::poll_until;
 
     #[test]
-    fn a_stalled_pipe_takes_nothing_and_goes_on_later() -> Result<()> {
+    fn stalled_pipe_blocks_writes_until_resumed() -> Result<()> {
         let log = std::env::temp_dir().join(format!("onemac-pipe-{}", std::process::id()));
         let pipe = LogPipe::lay(&log)?;
         let mut end = File::from(pipe.end()?);

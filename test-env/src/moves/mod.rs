@@ -1,8 +1,9 @@
-//! An operator's actions on a cluster, as data: a random script that a seed repeats, and an operator who carries it out.
+//! Represents maintenance operations on a cluster as data, with random scripts that are reproducible from a seed and a
+//! simulated operator that runs them.
 //!
-//! [`Script::random`] draws moves that are possible one after another and never leave the cluster without a host that may serve.
-//! [`Operator`] types each of them at the program's command line and waits until all hosts have carried it out and agree.
-//! [`crate::tcp`] judges the effect on connections.
+//! [`Script::random`] generates a valid sequence of operations that always leaves at least one eligible host.
+//! [`Operator`] runs each operation through the command line, and waits until all hosts have applied it and converged.
+//! [`crate::tcp`] checks the effect on connections.
 
 mod model;
 mod operator;
@@ -12,67 +13,68 @@ use std::fmt;
 pub use model::{Model, Script};
 pub use operator::{Done, Operator};
 
-/// One action of the operator. Hosts are given by their numbers.
+/// An operation performed by the operator. Hosts are identified by number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Move {
-    /// `onemac drain --host`: no new connections.
+    /// Runs `onemac drain --host`, so that the host gets no new connections.
     Drain(u8),
-    /// `onemac resume --host`.
+    /// Runs `onemac resume --host`.
     Resume(u8),
-    /// `onemac weight HOST N`.
+    /// Runs `onemac weight HOST N`.
     Weight(u8, u32),
-    /// Drain, wait until the host's connections are gone, SIGTERM. Its clients end their connections and open others.
+    /// Drains the host, waits for its connections to close, and sends SIGTERM. Its clients close their connections and
+    /// open new ones.
     Leave(u8),
-    /// The agent of a host that left starts again.
+    /// Restarts the agent of a host that has left.
     Join(u8),
-    /// The definition is replaced on all hosts, then `onemac reload` on each that has an agent.
+    /// Replaces the configuration on all hosts, then runs `onemac reload` on each host that has an agent.
     Reload(Change),
-    /// `onemac restart`: the agent executes its program again.
+    /// Runs `onemac restart`, which makes the agent re-execute its binary.
     Restart(u8),
-    /// As `Restart`, after the program was replaced by another.
+    /// Like `Restart`, but replaces the binary first.
     Upgrade(u8),
-    /// SIGKILL, and a start at once.
+    /// Kills the agent with SIGKILL and restarts it immediately.
     Crash(u8),
 }
 
-/// Difference of a new definition.
+/// A change to the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Change {
-    /// The weight of a host.
+    /// Changes the weight of a host.
     Weight(u8, u32),
-    /// A second shared address of each family is added or removed.
+    /// Adds or removes a second VIP for each address family.
     MoreVips(bool),
-    /// A host that has left is no longer a member.
+    /// Removes a host that has left from the configuration.
     Remove(u8),
-    /// The host is a member again, and may join.
+    /// Adds a host back to the configuration, so that it can join.
     Add(u8),
 }
 
-/// A kind of move.
+/// The kind of an operation, without its arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// [`Move::Drain`].
+    /// See [`Move::Drain`].
     Drain,
-    /// [`Move::Resume`].
+    /// See [`Move::Resume`].
     Resume,
-    /// [`Move::Weight`].
+    /// See [`Move::Weight`].
     Weight,
-    /// [`Move::Leave`].
+    /// See [`Move::Leave`].
     Leave,
-    /// [`Move::Join`].
+    /// See [`Move::Join`].
     Join,
-    /// [`Move::Reload`].
+    /// See [`Move::Reload`].
     Reload,
-    /// [`Move::Restart`].
+    /// See [`Move::Restart`].
     Restart,
-    /// [`Move::Upgrade`].
+    /// See [`Move::Upgrade`].
     Upgrade,
-    /// [`Move::Crash`].
+    /// See [`Move::Crash`].
     Crash,
 }
 
 impl Kind {
-    /// All kinds.
+    /// All kinds of operations.
     pub const ALL: [Self; 9] = [
         Self::Drain,
         Self::Resume,
@@ -85,7 +87,7 @@ impl Kind {
         Self::Crash,
     ];
 
-    /// Whether clients must not notice the move at all. A crash is not planned.
+    /// Returns whether the operation is planned, and so must be invisible to clients. Only a crash is unplanned.
     #[must_use]
     pub fn is_planned(self) -> bool {
         self != Self::Crash
@@ -93,7 +95,7 @@ impl Kind {
 }
 
 impl Move {
-    /// Kind of the move.
+    /// Returns the kind of this operation.
     #[must_use]
     pub fn kind(self) -> Kind {
         match self {

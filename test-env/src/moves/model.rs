@@ -1,4 +1,4 @@
-//! The moves that are possible in each state, and scripts of them.
+//! Models which operations are valid in each cluster state, and generates scripts from them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,7 +7,7 @@ use onemac_testkit::Dice;
 
 use super::{Change, Kind, Move};
 
-/// State of a cluster, as far as it determines the next moves.
+/// The part of a cluster's state that determines which operations are valid next.
 #[derive(Clone, Debug)]
 pub struct Model {
     hosts: Vec<Member>,
@@ -19,14 +19,15 @@ struct Member {
     defined: bool,
     away: bool,
     drained: bool,
-    /// Weight in the definition.
+    /// Weight in the configuration.
     weight: u32,
-    /// Weight in the last `onemac weight`.
+    /// Weight set by the last `onemac weight` command.
     said: Option<u32>,
 }
 
 impl Member {
-    /// Errs on the side of no: the model does not know how long a typed weight or drain outlasts reloads and restarts.
+    /// Returns `false` when in doubt, because the model does not know whether a weight or drain set on the command line
+    /// survives reloads and restarts.
     fn may_serve(self) -> bool {
         self.is_living() && !self.drained && self.weight > 0 && self.said != Some(0)
     }
@@ -36,11 +37,11 @@ impl Member {
     }
 }
 
-/// Weights for random moves.
+/// Weights that random operations choose from.
 const WEIGHTS: [u32; 5] = [0, 1, 2, 3, 5];
 
 impl Model {
-    /// A cluster of this many hosts, all of weight 1, all with an agent.
+    /// Creates a model with the given number of hosts, each with weight 1 and a running agent.
     #[must_use]
     pub fn new(hosts: u8) -> Self {
         let member = Member { defined: true, away: false, drained: false, weight: 1, said: None };
@@ -55,26 +56,27 @@ impl Model {
         &mut self.hosts[usize::from(number) - 1]
     }
 
-    /// Hosts that may serve new connections.
+    /// Returns the hosts that are eligible for new connections.
     #[must_use]
     pub fn may_serve(&self) -> Vec<u8> {
         self.numbers(Member::may_serve)
     }
 
-    /// Hosts with an agent.
+    /// Returns the hosts that have a running agent.
     #[must_use]
     pub fn living(&self) -> Vec<u8> {
         self.numbers(Member::is_living)
     }
 
-    /// The weight that a host must have by now, unless the typed weight differs from the defined one.
+    /// Returns the expected weight of a host, or `None` if the weight set on the command line differs from the
+    /// configured one.
     #[must_use]
     pub fn weight(&self, host: u8) -> Option<u32> {
         let host = self.host(host);
         host.said.is_none_or(|said| said == host.weight).then_some(host.weight)
     }
 
-    /// Hosts in the definition.
+    /// Returns the hosts that are in the configuration.
     #[must_use]
     pub fn defined(&self) -> Vec<u8> {
         self.numbers(|member| member.defined)
@@ -84,7 +86,7 @@ impl Model {
         (1..).zip(&self.hosts).filter(|(_, member)| wanted(**member)).map(|(number, _)| number).collect()
     }
 
-    /// Whether a move is possible, has an effect, and leaves a host that may serve.
+    /// Returns whether an operation is valid, has an effect, and leaves at least one eligible host.
     #[must_use]
     pub fn allows(&self, one: Move) -> bool {
         let possible = match one {
@@ -97,7 +99,7 @@ impl Model {
             Move::Reload(Change::Weight(host, weight)) => {
                 self.host(host).is_living() && self.host(host).weight != weight
             }
-            // Half of the hosts stay, so that slices always have a host to move to.
+            // Keep at least half of the hosts, so that slices always have a host to move to.
             Move::Leave(host) => {
                 self.host(host).is_living() && 2 * (self.living().len() - 1) >= self.hosts.len()
             }
@@ -113,7 +115,7 @@ impl Model {
         possible && !after.may_serve().is_empty()
     }
 
-    /// Makes a move.
+    /// Applies an operation to the model.
     pub fn make(&mut self, one: Move) {
         match one {
             Move::Drain(host) => self.host_mut(host).drained = true,
@@ -121,7 +123,7 @@ impl Model {
             Move::Weight(host, weight) => self.host_mut(host).said = Some(weight),
             Move::Reload(Change::Weight(host, weight)) => self.host_mut(host).weight = weight,
             Move::Leave(host) => self.host_mut(host).away = true,
-            // The operator makes sure that a joining host may serve.
+            // The operator makes sure that a joining host is eligible to serve.
             Move::Join(host) => {
                 let member = self.host_mut(host);
                 (member.away, member.drained) = (false, false);
@@ -148,18 +150,18 @@ impl Model {
     }
 }
 
-/// A sequence of moves.
+/// A sequence of operations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Script {
-    /// Seed that repeats the script.
+    /// Seed that reproduces the script.
     pub seed: u64,
-    /// The moves.
+    /// The operations, in order.
     pub moves: Vec<Move>,
 }
 
 impl Script {
-    /// `count` random moves of these kinds for a cluster of `hosts` hosts. Each kind comes about as often as any
-    /// other, as far as it is possible.
+    /// Generates `count` random operations of the given kinds for a cluster of `hosts` hosts. As far as possible, all
+    /// kinds occur equally often.
     #[must_use]
     pub fn random(seed: u64, hosts: u8, count: usize, kinds: &[Kind]) -> Self {
         let mut dice = Dice::new(seed);
@@ -176,7 +178,7 @@ impl Script {
             rarest.dedup();
             rarest.sort_unstable();
             rarest.dedup();
-            // Draws the kind first: there are many more weights than crashes.
+            // Pick the kind first, because there are many more possible weight changes than crashes.
             let Some(kind) = dice.pick(&rarest).copied() else { break };
             possible.retain(|one| one.kind() == kind);
             let Some(one) = dice.pick(&possible).copied() else { break };
@@ -201,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scripts_are_possible_have_all_kinds_and_always_leave_somebody_to_serve() {
+    fn random_scripts_are_valid_and_cover_all_kinds() {
         let mut reloads = HashSet::new();
         for seed in 0..500 {
             let script = Script::random(seed, 4, 40, &Kind::ALL);
@@ -223,14 +225,14 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_repeats_its_script_and_another_gives_another() {
+    fn script_is_determined_by_seed() {
         let [one, same, other] = [7, 7, 8].map(|seed| Script::random(seed, 4, 40, &Kind::ALL));
         assert_eq!(one, same);
         assert_ne!(one.moves, other.moves);
     }
 
     #[test]
-    fn the_last_host_that_may_serve_is_left_alone() {
+    fn rejects_removing_last_eligible_host() {
         let mut model = Model::new(2);
         model.make(Move::Drain(1));
         for one in [Move::Drain(2), Move::Weight(2, 0), Move::Reload(Change::Weight(2, 0)), Move::Leave(2)] {
@@ -242,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn only_wanted_kinds_are_drawn_while_they_are_possible() {
+    fn generates_only_requested_and_valid_kinds() {
         let script = Script::random(1, 3, 10, &[Kind::Leave, Kind::Join]);
         assert_eq!(script.moves.len(), 10);
         assert!(script.moves.iter().all(|one| matches!(one, Move::Leave(_) | Move::Join(_))), "{script}");
