@@ -28,13 +28,13 @@ const LOOPBACK_INDEX: u32 = 1;
 const TO_CLUSTER: &str = "to_cluster";
 const FROM_CLUSTER: &str = "from_cluster";
 const TO_LOOPBACK: &str = "to_loopback";
-/// Set of the ports from which local clients have sent to other hosts.
+/// Set of the source ports that local clients have used to reach other hosts.
 const CLIENT_PORTS: &str = "local_client_ports";
 const CLIENT_PORTS_MAX: u32 = 65_536;
-/// A reply that comes later than this after the last request enters like any other packet from a VIP.
+/// How long a reply is expected after the last request. Later replies are treated like any other packet from a VIP.
 const CLIENT_PORTS_KEPT: Duration = Duration::from_secs(600);
 
-/// nft's names for these fields imply a test for an Ethernet interface, which `lo` fails.
+/// Raw fields, because nft's named fields imply a check for an Ethernet interface, which `lo` fails.
 const DESTINATION_MAC: RawField = RawField { base: Base::Link, offset: 0, len: 6 };
 const SOURCE_MAC: RawField = RawField { base: Base::Link, offset: 6, len: 6 };
 
@@ -53,7 +53,7 @@ impl Plan<'_> {
         }
     }
 
-    /// Rule of the ingress chain for packets of one IP version that another host sends from a VIP to this host.
+    /// Returns the ingress rule for packets of one IP version that another host sends from a VIP to this host.
     pub(super) fn replies_to_local_clients(&self, is_v4: bool) -> Rule {
         let (perhaps, source, vips) = match is_v4 {
             true => (self.perhaps_from_vip4(), Field::IpSaddr, VIPS4),

@@ -1,4 +1,4 @@
-//! Services of each port: one of each protocol, or several if each is for other shared addresses.
+//! Maps ports to services. A port has one service per protocol, or several if they use different VIPs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,12 +10,12 @@ use super::{
 };
 use crate::model::*;
 
-/// The services that have certain ports, in the definition's order.
+/// The services that share a port, in configuration order.
 #[derive(Clone, Default)]
 pub(super) struct Having<'a> {
     udp: Vec<&'a Service>,
     tcp: Vec<&'a Service>,
-    /// The lowest of the ports that have just these services.
+    /// The lowest port that has exactly these services.
     first: u16,
 }
 
@@ -27,30 +27,31 @@ impl<'a> Having<'a> {
         }
     }
 
-    /// All services, with their protocols.
+    /// Returns all services with their protocols.
     pub fn each(&self) -> Vec<(Protocol, &'a Service)> {
         let all = [Protocol::Udp, Protocol::Tcp].map(|protocol| (protocol, self.of(protocol)));
         all.iter().flat_map(|(protocol, of)| of.iter().map(|service| (*protocol, *service))).collect()
     }
 
-    /// Name of the chain for all ports that these services have.
+    /// Returns the name of the chain shared by all ports that have these services.
     pub fn chain(&self) -> String {
         match (&self.udp[..], &self.tcp[..]) {
             ([udp], [tcp]) if udp.name == tcp.name => format!("udp_tcp_{}", udp.name),
             ([udp], [tcp]) => format!("udp_{}_tcp_{}", udp.name, tcp.name),
             ([], [tcp]) => format!("tcp_{}", tcp.name),
             ([udp], []) => format!("udp_{}", udp.name),
-            // Their names together may be too long for one.
+            // The combined service names could be too long for a chain name.
             _ => format!("port_{}", self.first),
         }
     }
 
-    /// Name of the chain for errors about packets from these ports, where the address matters.
+    /// Returns the name of the chain for ICMP errors about packets from these ports, used when the service depends on
+    /// the VIP.
     pub fn errors_chain(&self, protocol: Protocol) -> String {
         format!("errors_{}_{}", protocol.name(), self.chain())
     }
 
-    /// The only service of that protocol, if it is for all shared addresses.
+    /// Returns the protocol's service if there is only one and it uses all VIPs.
     pub fn only(&self, protocol: Protocol) -> Option<&'a Service> {
         match self.of(protocol) {
             [service] if service.vips.is_empty() => Some(service),
@@ -64,7 +65,7 @@ impl<'a> Having<'a> {
 }
 
 impl Plan<'_> {
-    /// The services of each port. A port that two services name for one address is the first one's.
+    /// Returns the services of each port. If two services list the same port on the same VIP, the first one wins.
     pub(super) fn having(&self) -> BTreeMap<u16, Having<'_>> {
         let mut having: BTreeMap<u16, Having<'_>> = BTreeMap::new();
         for service in self.by_port() {
@@ -83,8 +84,8 @@ impl Plan<'_> {
         having
     }
 
-    /// Test that a packet of that IP version is for an address of this service; `None` if the service has none. Without
-    /// a choice of its own it is for all.
+    /// Matches packets of the given IP version that are addressed to one of the service's VIPs. Returns `None` if it
+    /// has no VIP of that version. A service that lists no VIPs uses all of them.
     pub(super) fn is_for(&self, service: &Service, is_ip4: bool) -> Option<Statement> {
         let mine = self.addresses(service, is_ip4);
         let (field, vips) = if is_ip4 { (Field::IpDaddr, VIPS4) } else { (Field::Ip6Daddr, VIPS6) };
@@ -105,7 +106,7 @@ impl Plan<'_> {
         all.filter(|vip| service.vips.is_empty() || service.vips.contains(vip)).copied().collect()
     }
 
-    /// The addresses of services that have several of an IP version, and not all.
+    /// Builds the VIP sets of services that list their own VIPs and have more than one of an IP version.
     pub(super) fn addresses_of_services(&self) -> Vec<Set> {
         let mut sets = Vec::new();
         for service in self.by_port().filter(|service| !service.vips.is_empty()) {
@@ -125,7 +126,8 @@ impl Plan<'_> {
         sets
     }
 
-    /// Rules that lead errors about packets from a port to the service whose address they come to.
+    /// Returns the rules that dispatch ICMP errors about packets from a port to the service whose VIP the error is
+    /// addressed to.
     pub(super) fn errors_by_address(&self, having: &Having<'_>, protocol: Protocol) -> Vec<Rule> {
         let mut rules = Vec::new();
         for service in having.of(protocol) {

@@ -1,38 +1,39 @@
-//! The lease: the time for which packets are accepted without another renewal by the agent.
+//! The lease: the time for which packets are accepted without a further renewal from the agent.
 //!
-//! Time is cut into quanta, and a set has those in which packets are accepted. A quantum is absolute time: a late
-//! renewal names one that is over. Its element expires besides, by the kernel's own count: a wall clock that is set
-//! back does not bring it back for longer than a lease.
+//! Time is divided into quanta, and a set holds the quanta during which packets are accepted. Quanta are absolute
+//! times, so a delayed renewal only adds quanta that have already passed. Each element also has a timeout on the
+//! kernel's own clock, so setting the wall clock back cannot revive it for longer than one lease.
 //!
-//! A renewal is no transaction. The agent sends tiny frames that never leave: a rule at egress knows them by a token
-//! and puts the quantum that they carry into the set. Transactions would keep other programs from reading nftables.
+//! A renewal is not a transaction, because transactions would keep other processes from reading nftables. Instead, the
+//! agent sends tiny frames that never leave the host. An egress rule recognises them by a token and adds the quantum
+//! they carry to the set.
 
 use std::{fmt, ops::Range, time::Duration};
 
 use super::{LEASE, Plan, drop, rule};
 use crate::model::*;
 
-/// Minimum number of quanta in a lease; one of them is lost by rounding.
+/// Minimum number of quanta in a lease. One of them is lost to rounding.
 const QUANTA: u128 = 16;
-/// Time for which the set has room for expired quanta: they count until the kernel has removed them, which it does once
-/// a second unless it is delayed.
+/// How long the set has room to keep expired quanta. They count towards its size until the kernel garbage-collects
+/// them, which happens once a second unless it is delayed.
 const SWEPT_WITHIN: Duration = Duration::from_secs(8);
-/// Maximum time by which an element expires early: ticks of the kernel's clock, of at most 10 ms, and rounding.
+/// Maximum time by which an element can expire early, due to rounding and kernel clock ticks of up to 10 ms.
 const TICKS: Duration = Duration::from_millis(21);
 
-/// Permission to accept, for a limited time. Both limits hold: the first to come ends it.
+/// Time-limited permission to accept traffic. It ends when the first of its two limits is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// Time from the renewal, counted by the kernel, in whole milliseconds.
+    /// Time from the renewal in whole milliseconds, measured by the kernel.
     pub timeout: Duration,
-    /// The same end by the wall clock, nanoseconds since 1970: a decision that reaches the kernel late must not count
-    /// from then.
+    /// The same end as a wall-clock time, in nanoseconds since the Unix epoch. This keeps a renewal that reaches the
+    /// kernel late from extending the lease.
     pub deadline_unix_ns: u64,
 }
 
 impl Lease {
-    /// Time by which the lease may end before its deadline, where leases last `longest` at most. Up to that point an
-    /// accepted renewal lasts for certain.
+    /// Returns how long before its deadline the lease may end, given the maximum lease duration `longest`. An accepted
+    /// renewal is guaranteed to last until that point.
     pub fn early(self, longest: Duration) -> Duration {
         let quantum = Quantum::of(longest);
         let end = quantum.start(quantum.all(self).end);
@@ -40,18 +41,19 @@ impl Lease {
     }
 }
 
-/// A random number that only this host knows.
+/// A random secret, known only to this host, that authenticates lease renewals.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct Token([u8; 8]);
 
 impl Token {
-    /// A token of these bytes. The first four bits are always ones, since no IP packet and no ARP message begins with such.
+    /// Creates a token from these bytes. The first four bits are forced to 1, because no IP packet or ARP message
+    /// starts that way.
     pub fn new(mut bytes: [u8; 8]) -> Self {
         bytes[0] |= 0xf0;
         Self(bytes)
     }
 
-    /// Bytes of the token in a frame.
+    /// Returns the token as it appears in a frame.
     pub fn bytes(self) -> [u8; 8] {
         self.0
     }
@@ -63,27 +65,27 @@ impl fmt::Debug for Token {
     }
 }
 
-/// Length of the quanta: 2^bits nanoseconds.
+/// Length of a quantum, which is 2^bits nanoseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Quantum {
     bits: u32,
 }
 
 impl Quantum {
-    /// The largest power of two that a lease of that length has at least [`QUANTA`] of.
+    /// Returns the largest power-of-two quantum that fits at least [`QUANTA`] times into a lease of this length.
     pub(crate) fn of(longest: Duration) -> Self {
-        // nft's syntax cannot say less than 2^9.
+        // nft's syntax cannot express less than 2^9 ns.
         Self { bits: (longest.as_nanos() / QUANTA).max(1 << 9).ilog2() }
     }
 
-    /// Mask that cuts a time down to the beginning of its quantum.
+    /// Returns the mask that rounds a time down to the start of its quantum.
     pub(crate) fn mask(self) -> u64 {
         u64::MAX << self.bits
     }
 
-    /// The quanta of a lease, by number: from the one in which it was given to the last whose element certainly
-    /// outlasts it. Later renewals do not extend an element: if it were gone a tick too soon, no packet would be
-    /// accepted until the next quantum begins.
+    /// Returns the range of quantum numbers that a lease covers, from the one in which it was granted to the last one
+    /// whose element is certain to outlive it. Later renewals do not extend an element, so if it expired a tick too
+    /// early, no packets would be accepted until the next quantum.
     pub(crate) fn all(self, lease: Lease) -> Range<u64> {
         // The timeout was rounded down.
         let given = lease
@@ -92,23 +94,23 @@ impl Quantum {
         (given >> self.bits)..(lease.deadline_unix_ns.saturating_sub(TICKS.as_nanos() as u64) >> self.bits)
     }
 
-    /// Size of the set of quanta.
+    /// Returns the capacity of the lease set.
     fn room(self) -> u32 {
         let expired = (SWEPT_WITHIN.as_nanos() >> self.bits) as u32;
         (expired + 4 * QUANTA as u32).next_power_of_two()
     }
 
-    /// Start of a quantum, nanoseconds since 1970: its key in the set.
+    /// Returns the start of a quantum in nanoseconds since the Unix epoch, which is its key in the set.
     pub(crate) fn start(self, number: u64) -> u64 {
         number << self.bits
     }
 
-    /// Number of the quantum that begins at this time.
+    /// Returns the number of the quantum that starts at this time.
     pub(crate) fn number(self, start: u64) -> u64 {
         start >> self.bits
     }
 
-    /// Elements of the set for this lease.
+    /// Returns the set elements for this lease.
     pub(crate) fn elements(self, lease: Option<Lease>) -> Vec<Element> {
         let Some(lease) = lease else { return Vec::new() };
         let timeout = Duration::from_millis(lease.timeout.as_millis() as u64);
@@ -117,15 +119,15 @@ impl Quantum {
     }
 }
 
-/// Replaces the lease by another, or by none. The set is flushed: deleting an element that has expired fails the
-/// transaction, and changing one in place needs Linux 6.12.
+/// Builds the edit that replaces or removes the lease. It flushes the set, because deleting an expired element fails
+/// the transaction and updating one in place requires Linux 6.12.
 pub(crate) fn edit(lease: Option<Lease>, longest: Duration) -> Edit {
     let into = Quantum::of(longest).elements(lease);
     Edit { set: LEASE.into(), key: KeyType::Time, flush: true, out: Vec::new(), into }
 }
 
 impl Plan<'_> {
-    /// The set of the quanta in which packets are accepted.
+    /// Builds the set of quanta during which packets are accepted.
     pub(super) fn lease(&self) -> Set {
         let longest = self.wanted.longest_lease;
         Set {
@@ -141,7 +143,7 @@ impl Plan<'_> {
         }
     }
 
-    /// Rules for packets that go on under the lease, and are dropped without.
+    /// Returns rules that apply `then` while the lease is valid, and otherwise drop the packet.
     pub(super) fn under_lease(&self, then: Vec<Statement>) -> Vec<Rule> {
         let (why, comment) = match then.last() {
             Some(Statement::Verdict(Verdict::Goto(_))) => (
@@ -162,7 +164,7 @@ impl Plan<'_> {
         ]
     }
 
-    /// Rule for the agent's renewal frames, which have a token and a time, and never leave.
+    /// Returns the rule for the agent's renewal frames, which carry a token and a time and never leave the host.
     pub(super) fn renewal(&self) -> Rule {
         let (token, quantum) = RENEWAL;
         rule(
@@ -177,13 +179,13 @@ impl Plan<'_> {
     }
 }
 
-/// Places of the token and the time in a renewal frame.
+/// Offsets of the token and the time in a renewal frame.
 const RENEWAL: (RawField, RawField) = (
     RawField { base: Base::Network, offset: 0, len: 8 },
     RawField { base: Base::Network, offset: 8, len: 8 },
 );
 
-/// Payload of a renewal frame for this quantum, behind the Ethernet header.
+/// Builds the payload of the renewal frame for this quantum, excluding the Ethernet header.
 pub(crate) fn frame(token: Token, start: u64) -> [u8; 16] {
     let mut frame = [0; 16];
     frame[..8].copy_from_slice(&token.0);
@@ -198,8 +200,9 @@ mod tests {
     const MS: u64 = 1_000_000;
 
     #[test]
-    fn every_element_outlasts_its_quantum_and_little_of_the_lease_is_lost() {
-        // At 100 Hz, counted from the beginning of a tick, after the timeout was cut down to milliseconds.
+    fn elements_outlive_their_quantum_with_bounded_lease_loss() {
+        // Worst case: one tick at 100 Hz, because timeouts count from the start of a tick, plus truncation to
+        // milliseconds.
         let expires_early = Duration::from_millis(10 + 1);
         for longest in [250, 800, 3_000].map(Duration::from_millis) {
             for end in (0..100).map(|n| (1 << 50) + n * 7_777_777) {
@@ -212,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quantum_is_a_sixteenth_or_less() {
+    fn quantum_is_at_most_a_sixteenth_of_the_lease() {
         for (longest, bits) in [(20, 20), (250, 23), (800, 25), (3_000, 27), (60_000, 31)] {
             let quantum = Quantum::of(Duration::from_millis(longest));
             assert_eq!(quantum.bits, bits, "{longest} ms");
@@ -221,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_cut_down_to_whole_quanta() {
+    fn lease_is_rounded_down_to_whole_quanta() {
         let quantum = Quantum::of(Duration::from_millis(800));
         let length = 1u64 << 25;
         for end in [1_000 * length, 1_000 * length + 1, 1_001 * length - 1] {
@@ -236,8 +239,8 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_of_no_time_is_not_one_for_ever() {
-        // The kernel would take an element without a timeout for one that never expires.
+    fn zero_length_lease_has_no_elements() {
+        // The kernel would treat an element with a zero timeout as never expiring.
         for timeout in [Duration::ZERO, Duration::from_micros(999)] {
             for end in (0..100).map(|n| (1 << 50) + n * 7_777_777) {
                 let lease = Lease { timeout, deadline_unix_ns: end };
@@ -247,16 +250,16 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_is_over_by_the_clock_has_no_time_to_come() {
+    fn expired_lease_has_no_elements() {
         let quantum = Quantum::of(Duration::from_millis(800));
         assert_eq!(quantum.elements(None), []);
         let over = Lease { timeout: Duration::from_millis(800), deadline_unix_ns: 1 };
         assert_eq!(quantum.elements(Some(over)), []);
     }
 
-    /// IP packets and ARP messages cannot be taken for renewals.
+    /// IP packets and ARP messages must not be mistaken for renewals.
     #[test]
-    fn no_token_is_the_beginning_of_a_packet() {
+    fn token_cannot_match_an_ip_or_arp_header() {
         for byte in 0..=255 {
             assert_eq!(Token::new([byte; 8]).bytes()[0] >> 4, 0xf);
         }

@@ -14,23 +14,24 @@ use crate::model::*;
 
 /// Priority (`SO_PRIORITY`) of the agent's own sockets, whose packets always stay on this host.
 pub const HERE: u32 = u32::from_be_bytes(*b"here");
-/// Priority of packets that another host is to serve.
+/// Priority that tags packets to be served by another host.
 pub(super) const REMOTE: u32 = u32::from_be_bytes(*b"away");
-/// Group of the commands that check this host's servers: their packets stay here. No distribution assigns this number.
+/// Group ID under which health check commands run, so that their packets stay on this host. No distribution assigns
+/// this ID.
 pub const CHECKS_GROUP: u32 = 61_053;
 
 /// After conntrack and before DNAT (linux/netfilter_ipv4.h).
 const MANGLE: i32 = -150;
 const ASKED: &str = "asked";
-/// Chain for packets that stay.
+/// Chain for packets that are served locally.
 const ANSWERED_HERE: &str = "answered_here";
-/// Chain for packets to a service with a single writer, which stay only while the agent renews the lease.
+/// Chain for packets to a single-writer service, which are served locally only while the agent is renewing the lease.
 const ANSWERED_AWAKE: &str = "answered_awake";
 /// Set that contains [`HERE`] while the agent renews the lease.
 const AGENT_ALIVE: &str = "agent_alive";
-/// Chain for connections that begin here, and stay.
+/// Chain for connections that are opened locally and stay on this host.
 const BEGUN_HERE: &str = "begun_here";
-/// The same where other hosts serve too: connections that this host has with them stay there.
+/// Variant for when other hosts serve too. Existing connections to those hosts stay with them.
 const NEW_HERE: &str = "new_here";
 
 const TCP: Key = Key::Named(6, "tcp");
@@ -47,10 +48,10 @@ impl Service {
     }
 }
 
-/// Protocols whose packets stay here.
+/// Returns the protocols whose packets are served locally, each with its verdict.
 fn here(wanted: &Wanted, service: &Service) -> Vec<(Key, Verdict)> {
     let owns_all = (0..wanted.slices).all(|slice| service.state(slice) == SliceState::Own);
-    // A director's own packets go to its real servers from here.
+    // A director forwards its own packets to the real servers itself.
     let is_forwarded = wanted.forward_of(service).is_some();
     if !is_forwarded && !service.accepts() {
         return Vec::new();
@@ -65,7 +66,7 @@ fn here(wanted: &Wanted, service: &Service) -> Vec<(Key, Verdict)> {
     [(TCP, Verdict::Goto(of_tcp.into()))].into_iter().chain(others).collect()
 }
 
-/// Changes in the inet table from one wanted state to another.
+/// Returns the edits to the inet table needed to get from `from` to `to`.
 pub(crate) fn edits(from: &Wanted, to: &Wanted) -> Vec<Edit> {
     let elements = |wanted: &Wanted, service: &Service| {
         let map = |(key, verdict)| Element { key, timeout: None, data: Some(Data::Verdict(verdict)) };
@@ -118,12 +119,12 @@ impl Plan<'_> {
         sets
     }
 
-    /// Whether a service must not have two servers.
+    /// Whether any service must never be active on two hosts at once.
     fn cuts(&self) -> bool {
         self.all().any(|service| service.cut)
     }
 
-    /// Tests for the packets of a service with ports, one for each IP version.
+    /// Returns the matches for the packets of a service with ports, one per IP version.
     fn asking_for(&self, service: &Service) -> Vec<Vec<Statement>> {
         let is_port = Statement::In(Expr::ProtocolPort, service.asked_ports());
         let is_port = Some(is_port).filter(|_| !service.takes_all());
@@ -131,7 +132,8 @@ impl Plan<'_> {
         is_for.map(|is_for| [is_for].into_iter().chain(is_port.clone()).collect()).collect()
     }
 
-    /// Rules by which this host's containers, which `is_own` tells, reach a server that must not be two only while it serves.
+    /// Returns the rules that let this host's containers, matched by `is_own`, reach a local single-writer server only
+    /// while this host is serving.
     pub(super) fn containers_of_one_writer(&self, is_own: &[Statement]) -> Vec<Rule> {
         let mut rules = Vec::new();
         for service in self.by_port().filter(|service| service.cut) {
@@ -216,7 +218,7 @@ impl Plan<'_> {
         rules
     }
 
-    /// The chains to which the maps lead while this host serves.
+    /// Builds the chains that the maps jump to while this host is serving.
     fn staying(&self) -> Vec<Chain> {
         let stay = vec![rule("The local route delivers it.", "", vec![accept()])];
         let mut chains = vec![chain(ANSWERED_HERE, "answered by this host", "This host serves.", stay)];

@@ -1,4 +1,4 @@
-//! The lookup: from an incoming frame to its slice, and by the map of slices to its verdict.
+//! The slice lookup, which hashes an incoming frame to its slice and gets the verdict from the slice map.
 
 use super::{
     FIRST_ICMPV6_INFORMATIONAL, ICMP_ERRORS, IPPROTO_ICMPV6, ND_SOLICIT, PACKET_HOST, Plan, TARGETS6, VIPS4,
@@ -6,7 +6,7 @@ use super::{
 };
 use crate::model::*;
 
-/// Before other programs' chains, so that packets dropped here cost nothing there.
+/// Run before the chains of other software, so that they spend no time on packets dropped here.
 pub(super) const INGRESS_PRIORITY: i32 = -500;
 
 const IPPROTO_ICMP: u8 = 1;
@@ -113,7 +113,8 @@ impl Plan<'_> {
              a copy.",
             "not for a shared address",
             vec![
-                // Cheaper than the MAC, and excludes all frames to this host's own.
+                // This is cheaper than comparing the MAC address, and excludes all frames sent to this host's own MAC
+                // address.
                 Statement::Compare(Expr::PacketType, Op::Ne, PACKET_HOST),
                 Statement::Compare(
                     Expr::Field(Field::EtherDaddr),
@@ -139,7 +140,7 @@ impl Plan<'_> {
     pub(super) fn vip4(&self) -> Chain {
         let error = vec![
             Statement::In(Expr::Field(Field::IcmpType), ICMP_ERRORS.into()),
-            // The kernel reads the ICMP type in every fragment, also where the bytes are something else.
+            // The kernel reads the ICMP type from every fragment, even those in which these bytes are payload.
             WHOLE4,
         ];
         Chain {
@@ -165,8 +166,8 @@ impl Plan<'_> {
         }
     }
 
-    /// The rules of `vip4` and `vip6`. A quotation that is too short to be read does not match, and so falls
-    /// through to the rule that judges by source.
+    /// Returns the slow-path rules of `vip4` and `vip6`. If the quoted packet is too short to read, it does not match
+    /// and falls through to the rule that hashes the source.
     fn second_look(
         &self,
         from: Field,

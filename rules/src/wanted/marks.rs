@@ -1,7 +1,8 @@
-//! Firewall marks by which the kernel's IPVS knows the packets of a service: all of its ports are one virtual service then.
+//! Firewall marks that identify a service's packets to the kernel's IPVS, so that all of its ports form one virtual
+//! service.
 //!
-//! IPVS takes what the host would deliver to itself, behind the input rules of any firewall. The mark is set before
-//! these and after routing, so that no `ip rule` sees it.
+//! IPVS intercepts locally delivered packets after the input rules of any firewall. The mark is set before those rules
+//! but after routing, so that no `ip rule` sees it.
 
 use super::{Forwarding, Plan, Service, VIPS4, VIPS6, accept, hooked, rule, sets::fixed};
 use crate::model::*;
@@ -17,14 +18,15 @@ impl Plan<'_> {
         }
     }
 
-    /// Services by port whose packets must be told from the rest: all, if the rest has a mark.
+    /// Returns the port-based services that need a marking rule, with their marks. If the catch-all service has a mark,
+    /// this is all of them.
     fn told_by_port(&self) -> impl Iterator<Item = (&Service, Option<u32>)> {
         let all = self.mark_of(&self.rest).is_some();
         let marks = self.by_port().map(|service| (service, self.mark_of(service)));
         marks.filter(move |(_, mark)| all || mark.is_some())
     }
 
-    /// Sets in the inet table that tell which packets get a mark.
+    /// Builds the inet table's sets that select which packets get a mark.
     pub(super) fn marking_sets(&self) -> Vec<Set> {
         let mut sets = Vec::new();
         for (service, _) in self.told_by_port() {
@@ -36,7 +38,7 @@ impl Plan<'_> {
         sets
     }
 
-    /// Chain in the inet table that sets the marks.
+    /// Builds the inet chain that sets the marks.
     pub(super) fn marking(&self) -> Option<Chain> {
         let mut rules = self.probes_stay(|by| matches!(by, Forwarding::Ipvs { mark: Some(_) }));
         for (service, mark) in self.told_by_port() {
@@ -64,7 +66,7 @@ impl Plan<'_> {
     }
 }
 
-/// Test that a packet is for a shared address of that IP version.
+/// Matches packets addressed to a VIP of the given IP version.
 fn shared(is_ip4: bool) -> Statement {
     let (field, vips) = if is_ip4 { (Field::IpDaddr, VIPS4) } else { (Field::Ip6Daddr, VIPS6) };
     Statement::In(Expr::Field(field), vips.into())

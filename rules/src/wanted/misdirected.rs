@@ -1,14 +1,14 @@
-//! Packets for the shared addresses that were sent to this host's own MAC address: a router has a wrong neighbour entry. The other
-//! hosts do not receive them, so the clients of those get no answer.
+//! Detects VIP traffic sent to this host's own MAC address, which means that a router has a wrong neighbour entry. The
+//! other hosts do not receive this traffic, so their clients get no reply.
 
 use std::time::Duration;
 
 use super::{PACKET_HOST, Plan, fields::ARP, rule};
 use crate::model::*;
 
-/// Set of the machines that have sent such packets, by MAC address.
+/// Set of the MAC addresses of machines that have sent such packets.
 pub(crate) const MISDIRECTED: &str = "misdirected";
-/// Time for which they are kept.
+/// How long a sender stays in the set.
 const KEPT: Duration = Duration::from_secs(10);
 const MACHINES_MAX: u32 = 64;
 
@@ -28,7 +28,8 @@ impl Plan<'_> {
         }
     }
 
-    /// First rule for accepted packets. A question to this host's own MAC address is harmless: the answer corrects the entry.
+    /// Returns the first rule for accepted packets. ARP requests to this host's own MAC address are ignored, because
+    /// the reply corrects the entry.
     pub(super) fn misdirected(&self) -> Rule {
         rule(
             "Sent to this host's own MAC address, by a relaying host or by a router with a wrong neighbour \

@@ -1,7 +1,8 @@
-//! Turns the wanted state of a host into its rules.
+//! Generates a host's rules from its desired state.
 //!
-//! This is the one place that knows why each rule exists. It is a pure function: the same [`Wanted`] gives
-//! the same [`Ruleset`], and nothing is read from the machine. docs/ruleset.md and docs/internals/ruleset-details.md explain the result.
+//! This is the only module that knows why each rule exists. It is a pure function: the same [`Wanted`] always yields
+//! the same [`Ruleset`], and nothing is read from the machine. docs/ruleset.md and docs/internals/ruleset-details.md
+//! explain the result.
 
 mod addresses;
 mod answering;
@@ -67,12 +68,12 @@ use crate::model::*;
 
 /// Set of the times at which packets are accepted.
 pub const LEASE: &str = "lease";
-/// Chain that accepts while the lease runs.
+/// Chain that accepts packets while the lease is valid.
 pub const LEASED: &str = "leased";
-/// Chain that every frame passes on its way out.
+/// Chain that every outgoing frame traverses.
 pub(crate) const EGRESS: &str = "egress";
 
-/// Chain that goes on while the lease runs, and else drops.
+/// Chain that returns while the lease is valid, and otherwise drops the packet.
 const FENCE: &str = "fence";
 /// Chain that delivers accepted packets to the host.
 pub(crate) const DELIVERED: &str = "delivered";
@@ -98,75 +99,78 @@ const CAME_EARLY: &str = "came_early";
 const CAME_FLOODED: &str = "came_flooded";
 const CAME_RELAYED: &str = "came_relayed";
 
-/// linux/if_packet.h: sent to the device's own MAC.
+/// Packet type of frames sent to the interface's own MAC address (linux/if_packet.h).
 const PACKET_HOST: Value = Value::Named(0, "host");
 const IPPROTO_ICMPV6: Value = Value::Named(58, "ipv6-icmp");
 const ND_SOLICIT: Value = Value::Named(135, "nd-neighbor-solicit");
-/// ICMPv6 types below 128 are errors, the others are not (RFC 4443, 2.1); 128 is the echo request.
+/// ICMPv6 types below 128 are errors, and the rest are informational (RFC 4443, 2.1). Type 128 is the echo request.
 const FIRST_ICMPV6_INFORMATIONAL: Value = Value::Named(128, "echo-request");
 
-/// Wanted state of a host's kernel.
+/// Desired state of a host's kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// Name of the tables: [`TABLE`], or another one for each further agent of a host.
+    /// Name of the tables. This is [`TABLE`], except that each additional agent on a host has its own name.
     pub table: &'static str,
-    /// The service device, on which the frames for the shared addresses arrive.
+    /// The service interface, on which frames for the VIPs arrive.
     pub device: String,
-    /// That device's own address: the source that frames are given on the way out.
+    /// The service interface's own MAC address, used as the source of outgoing frames.
     pub device_mac: MacAddr,
     /// Indexes of the interfaces to which rules send frames.
     pub indexes: Indexes,
-    /// The device that holds the shared addresses.
+    /// The macvlan interface that holds the VIPs.
     pub shared: String,
-    /// Whether that device has a mask of its own too. For this it must exist, as the service device must.
+    /// Whether the macvlan interface also gets a source MAC masking chain. If so, it must exist, like the service
+    /// interface.
     pub second_mask: bool,
-    /// MAC address that others send to. It may be a group's, which the shared device does not have itself
+    /// The MAC address that neighbours send to. If it is a multicast address, the macvlan interface has a different one
     /// ([`shared_device_mac`]).
     pub cluster_mac: MacAddr,
-    /// The shared IP addresses. Order and repetition do not matter.
+    /// The VIPs. Order and duplicates do not matter.
     pub vips: Vec<IpAddr>,
     /// Prefix lengths of the VIPs whose subnets get a route through the service interface. The rules do not depend on them.
     pub prefixes: BTreeMap<IpAddr, u8>,
-    /// Whether the shared addresses are clients' router: what comes for other addresses is judged by the client, too.
+    /// Whether clients use the VIPs as their router. If so, packets for other destinations are also assigned to a slice
+    /// by client.
     pub router: bool,
     /// Number of slices of the client hash space.
     pub slices: u32,
     /// Seed of the hash.
     pub seed: u32,
-    /// Services, with the states of their slices.
+    /// The services and the states of their slices.
     pub services: Vec<Service>,
-    /// Services that are forwarded to real servers. All others are served here.
+    /// Services that are forwarded to real servers. All others are served locally.
     pub forwards: Vec<Forward>,
-    /// Number of TCP connections of each IP version that are remembered with their real servers, where these get the
-    /// frames without translation ([`Forwarding::Direct`]).
+    /// Number of TCP connections per IP version whose real server can be stored, for direct routing
+    /// ([`Forwarding::Direct`]).
     pub connections: u32,
-    /// Gateway for the answers of real servers that see the client's address.
+    /// Gateway for replies from real servers that see the client's address.
     pub gateway: Option<Gateway>,
-    /// Whether other hosts send clients of their slices here, as to a real server ([`ServerPlace::Director`]). Ignored
-    /// without a service that is forwarded by [`Forwarding::Direct`].
+    /// Whether other hosts use this host as a real server for the clients in their slices ([`ServerPlace::Director`]).
+    /// Ignored unless a service uses [`Forwarding::Direct`].
     pub serves_directors: bool,
-    /// Addresses of clients that do not exist, from which the agent tests real servers. The answers end here.
+    /// Addresses of the fake clients that the agent uses to probe real servers. Replies to them are dropped on this
+    /// host.
     pub test_clients: BTreeSet<IpAddr>,
-    /// Clients by address and TCP port whose connections live on other hosts: [`SliceState::Heir`] does not reset them.
-    /// At most [`ELSEWHERE_MAX`] of each IP version: the kernel would refuse more, and with them the whole transaction.
-    /// Those of an IP version without a shared address, and all where no service is tracked, are left out.
+    /// Addresses and TCP ports of clients whose connections are on other hosts, so that [`SliceState::Heir`] does not
+    /// reset them. There must be at most [`ELSEWHERE_MAX`] per IP version, or the kernel rejects the whole transaction.
+    /// Entries are ignored if their IP version has no VIP, or if no service is tracked.
     pub elsewhere: BTreeSet<(IpAddr, u16)>,
-    /// Whether slices were on the move a moment ago. The chain behind conntrack exists only while some are; with this it
-    /// stays for packets that are still on their way to it.
+    /// Whether slices were moving a moment ago. The chain after conntrack normally exists only while slices are moving,
+    /// and this keeps it in place for packets that are still on their way to it.
     pub just_moved: bool,
-    /// Indexes of devices that lead only to this host's own, such as its containers: these may use the shared addresses
-    /// in any slice.
+    /// Indexes of internal interfaces, which lead only to this host's own containers and similar. Clients on them may
+    /// use the VIPs regardless of their slice.
     pub inside: BTreeSet<u32>,
-    /// This host's address and port for gossip, which conntrack is not to see.
+    /// This host's gossip address and port, which are exempt from connection tracking.
     pub gossip: Option<SocketAddr>,
-    /// Delivery probes of other hosts that pass; `None`: there are none.
+    /// The delivery probes from other hosts to let through, or `None` if there are no probes.
     pub probes: Option<Probes>,
-    /// Time for which packets are accepted or relayed; `None` is not at all.
+    /// Time for which packets are accepted or relayed. `None` means that none are.
     pub lease: Option<Lease>,
-    /// The longest lease that is ever given: the kernel keeps each renewal for this time, and leases are cut into
-    /// sixteenths of it or somewhat less.
+    /// Maximum lease duration. The kernel keeps each renewal for this long, and leases are divided into quanta of at
+    /// most a sixteenth of it.
     pub longest_lease: Duration,
-    /// Secret that makes a frame of this host a renewal of its lease.
+    /// Secret that identifies a frame from this host as a lease renewal.
     pub token: Token,
 }
 
@@ -180,14 +184,14 @@ pub struct Indexes {
 }
 
 impl Wanted {
-    /// Whether any slice is on the move whose connections are followed.
+    /// Whether any slice of a service with connection tracking is moving.
     pub fn moves_connections(&self) -> bool {
         let rests = |state: &SliceState| matches!(state, SliceState::Own | SliceState::Foreign);
         self.services.iter().any(|service| service.tracked && !service.slices.values().all(rests))
     }
 }
 
-/// Returns the rules for a wanted state.
+/// Generates the rules for a desired state.
 pub fn ruleset(wanted: &Wanted) -> Ruleset {
     let plan = Plan::new(wanted);
     let mut tables = vec![Table {
@@ -204,9 +208,11 @@ pub fn ruleset(wanted: &Wanted) -> Ruleset {
     Ruleset { tables }
 }
 
-/// Changes between two wanted states: first the connections that live elsewhere, the hosts that probe, and the lease of
-/// `to` if it has one; then the slices of each service. An error is the name of a service that only one of them has:
-/// others have other tables.
+/// Returns the set edits needed to get from `from` to `to`. The first group updates the connections on other hosts, the
+/// probing hosts, and the lease if `to` has one. Each further group updates the slices of one service.
+///
+/// If a service exists in only one of the states, its name is returned as the error, because different services need
+/// different tables.
 pub(crate) fn edits(from: &Wanted, to: &Wanted) -> Result<Vec<Vec<Edit>>, String> {
     if let Some(gone) = from.services.iter().find(|old| !to.services.iter().any(|new| old.is_same(new))) {
         return Err(gone.name.clone());
@@ -224,8 +230,8 @@ pub(crate) fn edits(from: &Wanted, to: &Wanted) -> Result<Vec<Vec<Edit>>, String
     Ok(edits)
 }
 
-/// Changes between two wanted states of the chains of the inet table that exist only at times. Every packet of the host
-/// pays for each chain that exists.
+/// Returns the temporary inet chains to add or remove to get from `from` to `to`. They exist only while needed, because
+/// each chain adds a cost to every packet on the host.
 pub(crate) fn chain_edits(from: &Wanted, to: &Wanted) -> Vec<ChainEdit> {
     let [from, to] = [from, to].map(Plan::new).map(|plan| [plan.probes_in(), plan.connections()]);
     let edit = |chains| match chains {
@@ -236,14 +242,14 @@ pub(crate) fn chain_edits(from: &Wanted, to: &Wanted) -> Vec<ChainEdit> {
     from.into_iter().zip(to).filter_map(edit).collect()
 }
 
-/// [`Wanted`] with the addresses sorted out.
+/// A [`Wanted`] with its VIPs split by IP version.
 struct Plan<'a> {
     wanted: &'a Wanted,
     vips4: BTreeSet<Ipv4Addr>,
     vips6: BTreeSet<Ipv6Addr>,
-    /// Whether connections of any service are followed.
+    /// Whether any service uses connection tracking.
     tracked: bool,
-    /// The service for packets that no other service takes.
+    /// The catch-all service, which handles packets that match no other service.
     rest: Service,
 }
 
@@ -251,7 +257,7 @@ impl<'a> Plan<'a> {
     fn new(wanted: &'a Wanted) -> Self {
         let tracked = wanted.services.iter().any(|s| s.tracked);
         let rest = wanted.services.iter().find(|s| s.ports.is_none());
-        // Without one, packets that no other service takes are foreign.
+        // Without a catch-all service, packets that match no service are treated as foreign.
         let rest = rest.cloned().unwrap_or_else(|| Service::everything("default", false));
         let mut plan = Self { wanted, vips4: BTreeSet::new(), vips6: BTreeSet::new(), tracked, rest };
         for vip in &wanted.vips {
@@ -285,35 +291,36 @@ impl<'a> Plan<'a> {
         chains
     }
 
-    /// All services, the one that takes the rest among them.
+    /// Returns all services, including the catch-all service.
     fn all(&self) -> impl Iterator<Item = &Service> {
         self.by_port().chain([&self.rest])
     }
 
-    /// The services that take certain ports.
+    /// Returns the services that are limited to specific ports.
     fn by_port(&self) -> impl Iterator<Item = &Service> {
         self.wanted.services.iter().filter(|service| service.ports.is_some())
     }
 
-    /// Expression for the slice of a client.
+    /// Builds the expression that hashes a client to its slice.
     fn slice_of(&self, client: Hashed) -> Expr {
         Expr::Jhash { of: client, modulus: self.wanted.slices, seed: self.wanted.seed }
     }
 
-    /// Statements that lead matching packets, by the client's address, to the verdict on its slice of the service that
-    /// takes the rest.
+    /// Builds the statements that hash the client address of matching packets and look up the slice's verdict in the
+    /// catch-all service.
     fn judge(&self, matching: Vec<Statement>, client: Client) -> Vec<Statement> {
         self.judge_for(&self.rest, matching, client.by_address(self.rest.affinity))
     }
 
-    /// The same for any service. Rejected packets pay for the counter, so it is the only one on their way.
+    /// Like `judge`, but for any service. The counter adds a cost to rejected packets, so it is the only counter on
+    /// their path.
     fn judge_for(&self, service: &Service, mut matching: Vec<Statement>, of: Hashed) -> Vec<Statement> {
         matching.extend([Statement::Counter, Statement::Vmap(self.slice_of(of), service.slices_map())]);
         matching
     }
 }
 
-/// Last rule of each look-up of a slice.
+/// Returns the final rule of every slice lookup, which drops slices that are missing from the map.
 pub(super) fn unlisted() -> Rule {
     rule(
         "Drop packets of a slice that is missing from the map, so that it never has two owners.",
@@ -387,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn order_and_repetition_of_vips_do_not_matter() {
+    fn ignores_vip_order_and_duplicates() {
         let vips = |text: &str| text.split(' ').map(|a| a.parse().unwrap()).collect();
         let one = Wanted { vips: vips("192.0.2.2 2001:db8::1 192.0.2.1"), ..wanted() };
         let other = Wanted { vips: vips("192.0.2.1 192.0.2.2 192.0.2.1 2001:db8::1"), ..wanted() };
@@ -395,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn comments_fit_into_what_nft_keeps() {
+    fn comments_fit_nft_length_limit() {
         let vips = vec!["192.0.2.1".parse().unwrap(), "2001:db8::1".parse().unwrap()];
         let rules = ruleset(&Wanted { vips, ..wanted() });
         for table in &rules.tables {
@@ -410,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn every_set_and_chain_that_is_named_exists() {
+    fn all_referenced_sets_and_chains_exist() {
         for vips in ["192.0.2.1", "2001:db8::1", "192.0.2.1 2001:db8::1"] {
             for tracked in [true, false] {
                 let vips = vips.split(' ').map(|a| a.parse().unwrap()).collect();
@@ -448,9 +455,9 @@ mod tests {
         }
     }
 
-    /// Probes must not make the rejection of a client's packet dearer.
+    /// Probes must not make it more expensive to reject a client's packet.
     #[test]
-    fn the_first_look_is_the_same_with_and_without_delivery_probes() {
+    fn delivery_probes_do_not_change_the_fast_path() {
         let vips: Vec<IpAddr> = vec!["192.0.2.1".parse().unwrap(), "2001:db8::1".parse().unwrap()];
         let ingress = |probes| {
             let rules = ruleset(&Wanted { probes, vips: vips.clone(), ..wanted() });
@@ -459,9 +466,9 @@ mod tests {
         assert_eq!(ingress(None), ingress(wanted().probes));
     }
 
-    /// Conntrack is loaded by the first rule that asks for it.
+    /// The kernel loads conntrack as soon as any rule uses it.
     #[test]
-    fn without_connections_to_follow_nothing_asks_conntrack() {
+    fn untracked_services_do_not_use_conntrack() {
         let services = vec![Service::everything("default", false)];
         let rules = ruleset(&Wanted { services, ..wanted() });
         let families: Vec<Family> = rules.tables.iter().map(|t| t.family).collect();
@@ -471,7 +478,7 @@ mod tests {
         let asks =
             |s: &&Statement| matches!(s, Statement::Known | Statement::Assured | Statement::NoTcpOpening);
         assert!(!statements.iter().any(asks), "{statements:#?}");
-        // Only frames that another bridge forwards are kept from the host's own use of conntrack.
+        // The only frames exempted from the host's own connection tracking are those that another bridge forwards.
         assert_eq!(statements.iter().filter(|s| ***s == Statement::NoTrack).count(), 1);
     }
 }

@@ -1,4 +1,5 @@
-//! Services whose destination is translated to a real server: the stack translates, and conntrack knows the connection.
+//! Services that reach their real servers through destination NAT. The network stack does the translation, and
+//! conntrack tracks the connections.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -19,17 +20,17 @@ use crate::model::*;
 
 const TRANSLATED: &str = "translated";
 
-/// Priorities at which destinations and sources are translated (linux/netfilter_ipv4.h).
+/// Hook priorities for destination and source NAT (linux/netfilter_ipv4.h).
 const DSTNAT: i32 = -100;
 const SRCNAT: i32 = 100;
 
-/// Name of the set of such servers of `default`.
+/// Returns the name of the set of masqueraded servers of the `default` service.
 fn whole_set(of: &Version) -> String {
     format!("{}_all", of.masqueraded)
 }
 
 impl Plan<'_> {
-    /// Sets and maps for `nat` in the inet table.
+    /// Builds the inet table's sets and maps for NAT.
     pub(super) fn nat_sets(&self) -> Vec<Set> {
         let mut sets = Vec::new();
         if self.forwards(Forwarding::Nat).next().is_none() {
@@ -64,8 +65,9 @@ impl Plan<'_> {
         sets
     }
 
-    /// Servers that see this host as the client: the ends to which their services lead, as other services may lead to
-    /// the same machines in another way. Those of `default` by address.
+    /// Returns the keys of the masqueraded servers, which see this host as the client. They are keyed by address and
+    /// port, because other services may reach the same machines without masquerading. Servers of `default` are keyed by
+    /// address alone.
     fn masqueraded(&self, of: &Version) -> BTreeSet<Key> {
         let mut keys = BTreeSet::new();
         for forward in self.forwards(Forwarding::Nat) {
@@ -89,14 +91,15 @@ impl Plan<'_> {
         keys
     }
 
-    /// Whether the service for all other ports has such servers.
+    /// Whether the catch-all service has masqueraded servers.
     fn masquerades_rest(&self) -> bool {
         let mut rest = self.forwards(Forwarding::Nat).filter(|forward| forward.service == self.rest.name);
         let is_it = |server: &RealServer| matches!(server.at, ServerPlace::Address { masquerade: true, .. });
         rest.any(|forward| forward.servers.iter().any(is_it))
     }
 
-    /// Sets for connections that this host takes over from another: only with a gateway, by which the answers return here.
+    /// Builds the sets for connections that this host takes over from another. This requires a gateway, so that the
+    /// replies return to this host.
     fn inherited_sets(&self) -> Vec<Set> {
         if self.wanted.gateway.is_none() {
             return Vec::new();
@@ -104,7 +107,7 @@ impl Plan<'_> {
         let servers = |forward: &Forward| {
             let element =
                 |server: &RealServer| (Key::Mark(server.id), Verdict::Goto(forward.server_chain(server)));
-            // Clients of a server that is gone go by the slots: another one tells them by a reset.
+            // Clients of a server that is down fall back to the slots, and the new server sends them a reset.
             let there = forward.servers.iter().filter(|server| server.at != ServerPlace::Unknown);
             let elements = there.map(element).collect();
             let about =
@@ -114,7 +117,7 @@ impl Plan<'_> {
         self.versions().map(inherited_map).chain(self.forwards(Forwarding::Nat).map(servers)).collect()
     }
 
-    /// Rule that looks for a connection of another host, and its chain.
+    /// Builds the rule and chain that look up connections inherited from another host.
     fn inherited(&self, forward: &Forward) -> Option<(Rule, Chain)> {
         self.wanted.gateway.as_ref()?;
         let name = forward.own("inherited");
@@ -144,7 +147,7 @@ impl Plan<'_> {
         )
     }
 
-    /// The chains for `nat`.
+    /// Builds the chains for NAT.
     pub(super) fn nat_chains(&self) -> Vec<Chain> {
         if self.forwards(Forwarding::Nat).next().is_none() {
             return Vec::new();
@@ -210,7 +213,7 @@ impl Plan<'_> {
 }
 
 impl Forward {
-    /// Number of connections of a server: its chain sees the first packet of each.
+    /// Returns the number of connections to a server. Its chain sees only the first packet of each.
     pub(super) fn sent_by_nat(&self, server: &RealServer, counters: &Counters) -> Option<Sent> {
         let counters = counters.get(&self.server_chain(server))?;
         let connections = counters.iter().map(|counter| counter.packets).sum();

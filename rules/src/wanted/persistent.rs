@@ -1,5 +1,5 @@
-//! Clients that stay with their server for some time after their last new connection, even if the slots change: a map
-//! from clients to servers is looked up before the slots. docs/reference/director.md explains the use.
+//! Client persistence, which keeps a client on its server for some time after its last new connection, even if the
+//! slots change. A map from clients to servers is consulted before the slots. See docs/reference/director.md for usage.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -13,28 +13,29 @@ use super::{
 };
 use crate::model::*;
 
-/// Number of clients of a service that are remembered for each IP version. More go by the slots alone.
+/// Maximum number of persistent clients per service and IP version. Further clients are assigned by the slots alone.
 const CLIENTS: u32 = 131_072;
-/// Default time of the map. Each element has that of its service, so that a change there needs no new map.
+/// Default timeout of the map. Each element carries its service's timeout, so changing that does not require a new map.
 const LONGEST: Duration = Duration::from_secs(24 * 3600);
 
-/// Settings for clients that stay with their servers.
+/// Client persistence settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Persistence {
-    /// Time for which they stay after their last packet, or with [`Forwarding::Nat`](super::Forwarding::Nat) their last
-    /// new connection.
+    /// How long a client stays with its server after its last packet, or after its last new connection with
+    /// [`Forwarding::Nat`](super::Forwarding::Nat).
     pub time: Duration,
-    /// The servers that keep their clients, by their places in [`Forward::servers`]. Clients of the others go by the slots.
+    /// Indexes in [`Forward::servers`] of the servers that keep their persistent clients. Clients of other servers fall
+    /// back to the slots.
     pub keeping: Vec<u16>,
 }
 
 impl Forward {
-    /// Names of the maps from clients to servers, for IPv4 and for IPv6.
+    /// Returns the names of the IPv4 and IPv6 maps from clients to servers.
     pub(crate) fn client_maps(&self) -> [String; 2] {
         [V4, V6].map(|of| self.clients(&of))
     }
 
-    /// A client's key in the map of its IP version.
+    /// Returns a client's key in the map for its IP version.
     pub(crate) fn client_key(&self, client: IpAddr) -> Vec<u8> {
         match (client, self.by) {
             (IpAddr::V4(client), Affinity::Network) => client.octets()[..3].to_vec(),
@@ -55,7 +56,7 @@ impl Forward {
         self.own(what)
     }
 
-    /// Key by which a client is known.
+    /// Returns the type and expression of the key that identifies a client.
     fn client(&self, of: &Version) -> (KeyType, Expr) {
         let network = |field: RawField, len| {
             let network = RawField { len, ..field };
@@ -69,14 +70,15 @@ impl Forward {
         }
     }
 
-    /// A rule about clients of an IP version. A named field tests the version by itself.
+    /// Builds a rule for clients of one IP version. Named fields imply the version check, so it is only added for raw
+    /// fields.
     fn about(&self, of: &Version, why: &str, statements: Vec<Statement>) -> Rule {
         let by_name = matches!(self.client(of).1, Expr::Field(_));
         let is_this = Some(of.is_this()).filter(|_| !by_name);
         rule(why, "", is_this.into_iter().chain(statements).collect())
     }
 
-    /// Rules that remember a server's clients, and restart their time.
+    /// Returns the rules that store a client's server and refresh the entry's timeout.
     pub(super) fn remember_client(&self, server: &RealServer, plan: &Plan) -> Vec<Rule> {
         let Some(persistence) = &self.persistence else { return Vec::new() };
         let keep = |of: Version| {
@@ -89,8 +91,8 @@ impl Forward {
         plan.versions().map(keep).collect()
     }
 
-    /// Rule that looks a client up in the map, before the slots. Another program's mark is left alone: such packets go
-    /// by the slots.
+    /// Returns the rule that looks up a client in the map before the slots are used. Packets already marked by other
+    /// software keep their mark and use the slots.
     pub(super) fn remembered_client(&self) -> Option<Rule> {
         self.persistence.as_ref()?;
         let no_mark = Statement::Compare(Expr::Mark, Op::Eq, Value::Number(0));
@@ -103,7 +105,7 @@ impl Forward {
 }
 
 impl Plan<'_> {
-    /// The maps of a service whose clients stay with their servers.
+    /// Builds the maps of a service with client persistence.
     pub(super) fn persistent_sets(&self, forward: &Forward) -> Vec<Set> {
         let Some(persistence) = &forward.persistence else { return Vec::new() };
         let clients = |of: Version| Set {
@@ -126,7 +128,7 @@ impl Plan<'_> {
         self.versions().map(clients).chain([Set { size: Some(SERVERS), ..keeping }]).collect()
     }
 
-    /// The chain that finds a client's server; it returns without a mark where there is none.
+    /// Builds the chain that looks up a client's server. If there is none, the chain returns with the mark cleared.
     pub(super) fn persistent(&self, forward: &Forward) -> Option<Chain> {
         forward.persistence.as_ref()?;
         let mut rules = Vec::new();

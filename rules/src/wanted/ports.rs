@@ -1,8 +1,8 @@
-//! Rules by port: for several services, each with slices of its own, and for clients that are told apart by their port.
+//! Port-based rules, needed for multiple services with their own slices and for affinity by client port.
 //!
-//! One service that goes by addresses alone needs none of them. With several, one look-up of the port comes before
-//! everything else, and leads to a chain for the services of that port, however many services there are. Packets that
-//! the chain does not match return, and go by the service that takes the rest.
+//! A single service that hashes only addresses needs none of these rules. With several services, a single port lookup
+//! runs first, however many there are, and jumps to the chain for that port's services. Packets that do not match in
+//! that chain return and are handled by the catch-all service.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,17 +17,17 @@ use super::{
 };
 use crate::model::*;
 
-/// Both ports of a packet. Four bytes, so that the kernel reads and compares them in the fastest way.
+/// The source and destination ports together. The kernel loads and compares four-byte fields fastest.
 const BOTH_PORTS: RawField = RawField { base: Base::Transport, offset: 0, len: 4 };
-/// Destination port of the two.
+/// The destination port, masked out of the pair.
 const DESTINATION: Expr = Expr::Bits4(BOTH_PORTS, 0xffff);
-/// The number of the packet, and whether it is a fragment: more fragments, or an offset.
+/// The IPv4 identification and fragment fields, masked to the More Fragments flag and the offset.
 const IP4_FRAGMENT: Expr = Expr::Bits4(RawField { base: Base::Network, offset: 4, len: 4 }, 0x3fff);
 
 const QUOTED_FIRST: RawField = RawField { base: Base::Transport, offset: 8, len: 1 };
 const QUOTED_OFFSET: Expr = Expr::Bits(RawField { base: Base::Transport, offset: 14, len: 2 }, 0x1fff);
 
-/// Protocols that a rule is for.
+/// The protocols that a rule applies to.
 #[derive(Clone, Copy)]
 enum Which {
     Protocol(Protocol),
@@ -36,7 +36,7 @@ enum Which {
 }
 
 impl Which {
-    /// Test that a field has one of these protocols.
+    /// Matches if `field` holds one of these protocols.
     fn says(self, field: Expr) -> Statement {
         match self {
             Self::Protocol(protocol) => Statement::Compare(field, Op::Eq, named(protocol)),
@@ -44,7 +44,7 @@ impl Which {
         }
     }
 
-    /// The same test for an IPv4 header without options.
+    /// Matches these protocols in an IPv4 header without options.
     fn says_plain4(self) -> Statement {
         match self {
             Self::Protocol(protocol) => is_raw(IP4_PROTOCOL, protocol),
@@ -66,13 +66,13 @@ fn has(field: RawField, bytes: &[u8]) -> Statement {
 }
 
 impl Plan<'_> {
-    /// The only shared address of an IP version. Comparing with it costs less than looking it up, which pays for the
-    /// counter, and for most of the look-up of the port.
+    /// Returns the VIP if there is exactly one of this IP version. A comparison is cheaper than a set lookup, and the
+    /// saving offsets the cost of the counter and most of the port lookup.
     pub(super) fn only_vip<T: Copy + Ord>(&self, vips: &BTreeSet<T>) -> Option<T> {
         vips.first().copied().filter(|_| vips.len() == 1)
     }
 
-    /// Test that an IPv4 packet without options is for a shared address.
+    /// Matches IPv4 packets without options that are addressed to a VIP.
     pub(super) fn for_vip4(&self) -> Statement {
         match self.only_vip(&self.vips4) {
             Some(vip) => has(IP4_DADDR, &vip.octets()),
@@ -80,28 +80,28 @@ impl Plan<'_> {
         }
     }
 
-    /// Test that holds for every IPv4 packet to the only shared address and for few others: cheaper than testing the
-    /// packet's version first.
+    /// Returns a pre-filter that matches every IPv4 packet to the only VIP, and few other packets. It is cheaper than
+    /// checking the IP version first.
     pub(super) fn perhaps_for_vip4(&self) -> Option<Statement> {
         self.only_vip(&self.vips4).map(|_| self.for_vip4())
     }
 
-    /// The same of IPv6, by the end of the address.
+    /// Returns a pre-filter for IPv6 packets to the only VIP, which compares the last bytes of the address.
     pub(super) fn perhaps_for_vip6(&self) -> Option<Statement> {
         self.only_vip(&self.vips6).map(|vip| has(IP6_DADDR_END, &vip.octets()[12..]))
     }
 
-    /// The same of IPv4 packets from that address.
+    /// Returns a pre-filter for IPv4 packets from the only VIP.
     pub(super) fn perhaps_from_vip4(&self) -> Option<Statement> {
         self.only_vip(&self.vips4).map(|vip| has(IP4_SADDR, &vip.octets()))
     }
 
-    /// The same of IPv6 packets from that address.
+    /// Returns a pre-filter for IPv6 packets from the only VIP.
     pub(super) fn perhaps_from_vip6(&self) -> Option<Statement> {
         self.only_vip(&self.vips6).map(|vip| has(IP6_SADDR_END, &vip.octets()[12..]))
     }
 
-    /// Test that an IPv6 packet is for a shared address.
+    /// Matches IPv6 packets addressed to a VIP.
     pub(super) fn for_vip6(&self) -> Statement {
         let daddr = Expr::Field(Field::Ip6Daddr);
         match self.only_vip(&self.vips6) {
@@ -110,7 +110,7 @@ impl Plan<'_> {
         }
     }
 
-    /// Test that a plain packet is for an address of this service.
+    /// Matches packets without options or extension headers that are addressed to one of the service's VIPs.
     fn is_plain_for(&self, service: &Service, is_ip4: bool) -> Option<Statement> {
         match (service.vips.is_empty(), is_ip4) {
             (false, _) => self.is_for(service, is_ip4),
@@ -119,7 +119,7 @@ impl Plan<'_> {
         }
     }
 
-    /// Rules before the first look.
+    /// Returns the port rules that run before the fast path.
     pub(super) fn ports_first(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         if self.by_port().any(|service| !service.takes_all()) {
@@ -137,7 +137,7 @@ impl Plan<'_> {
         rules
     }
 
-    /// Rules for packets without ports of services that take them.
+    /// Returns the rules for protocols without ports, for the services that accept them.
     fn by_protocol(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         for service in self.by_port() {
@@ -159,7 +159,8 @@ impl Plan<'_> {
         rules
     }
 
-    /// Rules from packets with ports to the slices of their clients: first plain packets, which are most.
+    /// Returns the rules that look up the client's slice for packets with ports. The common case, packets without
+    /// options or extension headers, comes first.
     fn looks<'s>(&self, of: impl Iterator<Item = (Which, &'s Service)> + Clone) -> Vec<Rule> {
         let mut rules = Vec::new();
         if !self.vips4.is_empty() {
@@ -209,7 +210,7 @@ impl Plan<'_> {
         rules
     }
 
-    /// Rules for ICMP errors, which `error` matches.
+    /// Returns the rules that dispatch the ICMP errors matched by `error`, based on the packet they quote.
     pub(super) fn by_quoted_port(&self, error: &[Statement], quoted: QuotedPort) -> Vec<Rule> {
         let readable = || {
             let mut statements = error.to_vec();
@@ -255,7 +256,7 @@ impl Plan<'_> {
         rules
     }
 
-    /// The maps from ports to chains, and the set of protocols.
+    /// Builds the maps from ports to chains, and the set of protocols that have ports.
     pub(super) fn port_maps(&self) -> Vec<Set> {
         let mut sets = Vec::new();
         let having = self.having();
@@ -302,7 +303,7 @@ impl Plan<'_> {
         sets
     }
 
-    /// The chains to which the map of ports leads.
+    /// Builds the chains that the port map jumps to.
     pub(super) fn port_chains(&self) -> Vec<Chain> {
         let having: BTreeMap<String, Having<'_>> =
             self.having().into_values().map(|having| (having.chain(), having)).collect();
@@ -331,7 +332,7 @@ impl Plan<'_> {
         chains
     }
 
-    /// The chains for packets whose service is known, but not yet their slice.
+    /// Builds the chains that look up the slice of packets whose service is already known.
     pub(super) fn services(&self) -> Vec<Chain> {
         let looks = |service: &Service, of4: Client, of6: Client, comment: &str, probes: Vec<Rule>| {
             let mut rules = probes;
@@ -348,7 +349,8 @@ impl Plan<'_> {
             rules
         };
         let chains = |service: &Service| {
-            // Delivery probes pass this chain if the service takes all of an address, or the rest by ports.
+            // Delivery probes traverse this chain if the service covers all ports of a VIP, or is a catch-all service
+            // that hashes ports.
             let all = service.ports.is_none() || service.takes_all();
             let v4 = self.probes_pass(Field::IpSaddr).filter(|_| all && !self.vips4.is_empty());
             let v6 = self.probes_pass(Field::Ip6Saddr).filter(|_| all && !self.vips6.is_empty());
@@ -384,7 +386,7 @@ impl Plan<'_> {
     }
 }
 
-/// A map of verdicts that never changes.
+/// Builds a static verdict map.
 pub(super) fn verdicts(
     name: &str,
     key: KeyType,
