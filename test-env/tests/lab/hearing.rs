@@ -1,4 +1,4 @@
-//! An agent's knowledge of received frames and of its kernel's lease, as its core's inputs show it.
+//! Tests how an agent detects received frames and kernel lease renewals, using a recording of the inputs to its core.
 
 use std::fs;
 use std::path::PathBuf;
@@ -15,16 +15,16 @@ use onemac_test_env::{Host, Lab, Plan, Surroundings, addr, generation, owned_sli
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const EVERY: Duration = Duration::from_millis(100);
-/// Default heartbeat of a lab's hosts, in seconds.
+/// Default heartbeat interval of lab hosts, in seconds.
 const HEARTBEAT: f64 = 0.1;
-/// IEEE 802's second ethertype for local experiments, which no host here uses.
+/// The second IEEE 802 local experimental EtherType, which no lab host uses.
 const STRANGE: [u8; 2] = [0x88, 0xb6];
 
 const FRAMES: &str = "the VIP interface received frames";
 const RENEWED: &str = "the kernel applied the lease renewal";
 const HEARTBEATS: &str = "heartbeat sent";
 
-/// An agent, and a recording of its core's inputs.
+/// An agent together with a recording of the inputs to its core.
 struct Recorded<'a> {
     host: &'a Host,
     recording: PathBuf,
@@ -38,7 +38,7 @@ impl<'a> Recorded<'a> {
         Ok(Self { host, recording })
     }
 
-    /// Returns the times of an input, in seconds since the agent's start.
+    /// Returns the timestamps of the matching inputs, in seconds since the agent started.
     fn told(&self, what: &str) -> Result<Vec<f64>> {
         if fs::metadata(&self.recording).map_or(true, |file| file.len() == 0) {
             return Ok(Vec::new());
@@ -50,7 +50,7 @@ impl<'a> Recorded<'a> {
         lines.map(|line| Ok(line.split_whitespace().next().context("an empty line")?.parse()?)).collect()
     }
 
-    /// Waits until the input has come `more` times more, and returns all times.
+    /// Waits until the input has occurred another `more` times, and returns the new timestamps.
     fn wait_for(&self, lab: &Lab, what: &str, more: usize) -> Result<Vec<f64>> {
         let before = self.told(what)?.len();
         lab.wait_until(&format!("{more} times more: {what}"), PATIENCE, || {
@@ -60,7 +60,7 @@ impl<'a> Recorded<'a> {
     }
 }
 
-/// Makes the switch pass only strange frames to a host; the host's own frames go out as before.
+/// Makes the switch drop all frames to a host except the test frames. The host can still send normally.
 fn deafen(lab: &Lab, host: &Host) -> Result<()> {
     let [a, b] = STRANGE;
     let rules = format!(
@@ -94,7 +94,7 @@ fn ensure_once_a_heartbeat(told: &[f64]) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn frames_of_others_are_told_once_a_heartbeat_and_its_own_never() -> Result<()> {
+fn reports_only_foreign_frames_once_per_heartbeat() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
     let host = lab.host(1);
     deafen(&lab, host)?;
@@ -102,7 +102,7 @@ fn frames_of_others_are_told_once_a_heartbeat_and_its_own_never() -> Result<()> 
     agent.wait_for(&lab, HEARTBEATS, 30)?;
     ensure!(agent.told(FRAMES)?.is_empty(), "it hears nothing, and was told of frames");
 
-    // Frames that the switch sends back are the host's own, and another VLAN is another wire.
+    // Neither the host's own frames reflected by the switch nor frames from another VLAN count as received traffic.
     let port = Injector::open(lab.switch().netns(), &host.port())?;
     for frame in [strange_frame(&host.mac(), None), strange_frame(addr::NEIGHBOUR_MAC, Some(7))] {
         for _ in 0..100 {
@@ -113,7 +113,8 @@ fn frames_of_others_are_told_once_a_heartbeat_and_its_own_never() -> Result<()> 
     agent.wait_for(&lab, HEARTBEATS, 5)?;
     ensure!(agent.told(FRAMES)?.is_empty(), "frames that are not of others' hosts were told");
 
-    // Any frame of another machine on this wire will do: no other agent lives. 802.1p's priority alone makes no VLAN.
+    // No other agent is running, but any frame from another machine on the segment counts. An 802.1p priority tag alone
+    // does not put a frame in another VLAN.
     for vlan in [None, Some(0)] {
         let before = agent.told(FRAMES)?.len();
         lab.wait_until("frames of a stranger", PATIENCE, || {
@@ -123,7 +124,7 @@ fn frames_of_others_are_told_once_a_heartbeat_and_its_own_never() -> Result<()> 
     }
     ensure_once_a_heartbeat(&agent.told(FRAMES)?)?;
 
-    // The neighbour is alive, and sends nothing but heartbeats.
+    // Now the peer is up and sends only heartbeats.
     hear_again(&lab)?;
     lab.host(2).start_agent()?;
     lab.wait_settled()?;
@@ -140,10 +141,11 @@ fn owned_by(lab: &Lab, hosts: &[usize]) -> Result<u64> {
     hosts.iter().map(|host| owned_slices(&lab.host(*host).status()?)).sum()
 }
 
-/// The wire is broken in one direction: a host that took its own deafness for the death of all others would take all slices.
+/// The link fails in one direction. A host that cannot receive must not conclude that all its peers are down and take
+/// all slices.
 #[test]
 #[ignore = "needs root"]
-fn a_host_that_hears_nothing_gives_its_share_up_and_says_so() -> Result<()> {
+fn isolated_host_releases_slices_and_warns() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3).lease("3s"))?;
     let watch = Prober::new(lab.clients(), 100, 100).watch(EVERY)?;
     let host = lab.host(1);
@@ -174,7 +176,7 @@ fn a_host_that_hears_nothing_gives_its_share_up_and_says_so() -> Result<()> {
     watch.stop()?.ensure_never_twice("with one that was deaf")
 }
 
-/// Stops one thread of an agent until this is dropped, as a call does that the kernel does not answer.
+/// Suspends one thread of an agent until dropped, to simulate a system call that hangs.
 struct Stopped(Pid);
 
 impl Stopped {
@@ -203,8 +205,8 @@ impl Drop for Stopped {
 
 #[test]
 #[ignore = "needs root"]
-fn only_what_the_kernel_has_taken_is_told_as_renewed() -> Result<()> {
-    // The machine may stand still for a second or two.
+fn reports_only_renewals_applied_by_kernel() -> Result<()> {
+    // The long lease tolerates machine stalls of a second or two.
     let lab = Lab::build(&Plan::hosts(2).lease("3s"))?;
     lab.host(2).start_agent()?;
     let host = lab.host(1);
@@ -212,7 +214,8 @@ fn only_what_the_kernel_has_taken_is_told_as_renewed() -> Result<()> {
     lab.wait_settled()?;
     agent.wait_for(&lab, RENEWED, 10)?;
 
-    // A rule drops the frames that renew the lease: a transaction does it instead, and the core gets the same input.
+    // When a rule drops the frames that renew the lease, the agent falls back to transactions and the core gets the
+    // same input.
     let strict = format!(
         "add table netdev strict; \
          add chain netdev strict out {{ type filter hook egress device eth0 priority 0; }}; \
@@ -224,7 +227,8 @@ fn only_what_the_kernel_has_taken_is_told_as_renewed() -> Result<()> {
     lab.wait_until("renewals by transactions", PATIENCE, || Ok(generation(host.netns())? >= before + 10))?;
     agent.wait_for(&lab, RENEWED, 10)?;
 
-    // With the thread stopped neither works: the core gets no renewal, and the loop does not wait.
+    // With the lease thread suspended, neither method works. The core sees no renewals, and the event loop does not
+    // block.
     let stopped = Stopped::thread(host.agent_pid().context("no agent")?, "lease")?;
     agent.wait_for(&lab, "report from h2", 2)?;
     let before = agent.told(RENEWED)?.len();
@@ -238,7 +242,7 @@ fn only_what_the_kernel_has_taken_is_told_as_renewed() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_kernel_that_takes_no_renewals_costs_its_host_its_own_share_alone() -> Result<()> {
+fn stuck_lease_renewal_affects_only_own_slices() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     let watch = Prober::new(lab.clients(), 100, 100).watch(EVERY)?;
     let host = lab.host(1);

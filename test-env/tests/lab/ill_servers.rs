@@ -1,5 +1,6 @@
-//! Real servers that hang, or that pass a check at their own address while clients get no answer: they get no new clients, and
-//! the clients of the others notice nothing. With nftables; test-env/vm.d has the same for IPVS.
+//! Tests real servers that hang, or that pass a check on their own address although clients get no reply. They must get
+//! no new clients, and clients of other servers must be unaffected. These tests use nftables; the IPVS equivalents are
+//! in test-env/vm.d.
 
 use std::net::{IpAddr, TcpListener};
 use std::process::Command;
@@ -11,10 +12,11 @@ use onemac_test_env::{Capture, Hopeless, Lab, Plan, RealServer, client_v4, frame
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const GATEWAY: &str = include_str!("../../../examples/all-active-nat.yaml");
-/// Address that no machine has.
+/// An address that is not assigned to any machine.
 const TEST_CLIENT: &str = "192.0.0.8";
 
-/// Waits until each host counts exactly these servers as unhealthy in all services with real servers. Returns the reasons.
+/// Waits until each host reports exactly the given servers as unhealthy in every service that has real servers. Returns
+/// the reported reason.
 fn wait_ill(lab: &Lab, ill: &[&RealServer], mut meanwhile: impl FnMut() -> Result<()>) -> Result<String> {
     let mut wanted: Vec<IpAddr> = ill.iter().map(|server| server.v4()).collect();
     wanted.sort();
@@ -43,7 +45,8 @@ fn wait_ill(lab: &Lab, ill: &[&RealServer], mut meanwhile: impl FnMut() -> Resul
     Ok(why)
 }
 
-/// Waits until new clients come to exactly these servers: a director knows of a change before its kernel does.
+/// Waits until new clients reach exactly the given servers. Polling is needed because a director learns of a change
+/// before its kernel is updated.
 fn wait_served_by(lab: &Lab, port: u16, servers: &[&str]) -> Result<()> {
     lab.wait_until(&format!("new clients to come to {servers:?} alone"), PATIENCE, || {
         let visitors = Visitors::come_from(lab.clients(), client_v4(40), port)?;
@@ -56,7 +59,7 @@ fn wait_served_by(lab: &Lab, port: u16, servers: &[&str]) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_server_that_hangs_gets_no_new_clients() -> Result<()> {
+fn hung_server_gets_no_new_clients() -> Result<()> {
     let mut plan = Plan::hosts(2).lease("2s");
     let servers: String = (151..=153).map(|last| format!("{{ address: 192.0.2.{last} }}, ")).collect();
     let service = |name: &str, port: u16, method: &str| {
@@ -86,15 +89,15 @@ fn a_server_that_hangs_gets_no_new_clients() -> Result<()> {
     wait_served_by(&lab, 8080, &["s1", "s3"])?;
     servers[1].hang_web(false)?;
     wait_ill(&lab, &[], || visitors.iter_mut().try_for_each(|v| v.ask_all_but("s2")))?;
-    // The clients that waited have lost nothing.
+    // The clients of the hung server have kept their connections.
     visitors.iter_mut().try_for_each(Visitors::ask)?;
     wait_served_by(&lab, 80, &["s1", "s2", "s3"])?;
 
-    // A program that accepts connections and never sends.
+    // Replace the web server with a listener that accepts connections but never responds.
     servers[2].stop_web()?;
     let listen = |port: u16| TcpListener::bind(("0.0.0.0", port));
     let mut mute = None;
-    // The workers of the killed program may take a moment longer to end.
+    // The killed server's workers may take a moment longer to exit.
     lab.wait_until("the ports to be free", PATIENCE, || {
         mute = Some(servers[2].netns().within(|| Ok([listen(80)?, listen(8080)?]))?);
         Ok(true)
@@ -108,10 +111,10 @@ fn a_server_that_hangs_gets_no_new_clients() -> Result<()> {
     wait_served_by(&lab, 8080, &["s1", "s2", "s3"])
 }
 
-/// The server answers machines of its own network, which includes the checks.
+/// The server can still reply to machines on its own subnet, so it passes the health checks.
 #[test]
 #[ignore = "needs root"]
-fn a_server_whose_answers_do_not_pass_a_director_gets_no_clients() -> Result<()> {
+fn server_with_broken_return_path_gets_no_clients() -> Result<()> {
     let mut plan = Plan { gossip_network: true, ..Plan::hosts(2).lease("2s") };
     let (_, web) = GATEWAY.split_once("\nservices:\n").context("no services")?;
     plan.definition.more = format!("services:\n{web}");
@@ -143,10 +146,10 @@ fn a_server_whose_answers_do_not_pass_a_director_gets_no_clients() -> Result<()>
     Ok(())
 }
 
-/// One director among its servers, which have to use it as their gateway.
+/// A single director is on the same subnet as its real servers, which must use it as their gateway.
 #[test]
 #[ignore = "needs root"]
-fn a_server_that_was_left_with_the_network_s_own_gateway_gets_no_clients() -> Result<()> {
+fn server_with_wrong_gateway_gets_no_clients() -> Result<()> {
     let mut plan = Plan::hosts(1).lease("2s");
     plan.definition.more =
         "services:\n  - name: web\n    ports: [80]\n    backends:\n      method: nat\n      \
@@ -166,7 +169,8 @@ fn a_server_that_was_left_with_the_network_s_own_gateway_gets_no_clients() -> Re
     wait_served_by(&lab, 80, &["s1", "s2"])
 }
 
-/// Two directors and two servers; `web` has these keys beside `backends`, and these in it.
+/// Starts two directors and two real servers. `of_service` holds extra keys for the `web` service, and `of_backends`
+/// holds extra keys for its `backends`.
 fn with_keys(of_service: &str, of_backends: &str) -> Result<(Lab, Vec<RealServer>)> {
     let mut plan = Plan::hosts(2).lease("2s");
     plan.definition.more = format!(
@@ -184,7 +188,7 @@ fn with_keys(of_service: &str, of_backends: &str) -> Result<(Lab, Vec<RealServer
 
 #[test]
 #[ignore = "needs root"]
-fn operators_are_told_when_no_server_is_left() -> Result<()> {
+fn reports_when_all_servers_have_failed() -> Result<()> {
     for (sorry, who) in
         [("sorry: { address: 192.0.2.153 },", "the sorry server 192.0.2.153"), ("", "all servers")]
     {
@@ -209,10 +213,11 @@ fn operators_are_told_when_no_server_is_left() -> Result<()> {
     Ok(())
 }
 
-/// As keepalived's `track_script`. The script runs in each director's namespace, and fails where a device `unfit` is.
+/// This is the equivalent of keepalived's `track_script`. The script runs in each director's namespace, and fails if an
+/// interface named `unfit` exists there.
 #[test]
 #[ignore = "needs root"]
-fn a_director_whose_own_check_fails_has_no_slices() -> Result<()> {
+fn director_with_failing_check_owns_no_slices() -> Result<()> {
     let check =
         "check: { type: exec, command: [/bin/sh, -c, \"! grep -q unfit /proc/net/dev\"], interval: 1s },";
     let (lab, mut servers) = with_keys(check, "")?;
@@ -226,7 +231,7 @@ fn a_director_whose_own_check_fails_has_no_slices() -> Result<()> {
     wait_owned(512)?;
     lab.host(1).netns().ip("link add unfit type bridge")?;
     wait_owned(0)?;
-    // News of real servers do not make it fit.
+    // A change in real server health does not make the director healthy again.
     servers[1].stop_web()?;
     wait_ill(&lab, &[&servers[1]], || Ok(()))?;
     wait_served_by(&lab, 80, &["s1"])?;
@@ -235,10 +240,10 @@ fn a_director_whose_own_check_fails_has_no_slices() -> Result<()> {
     wait_owned(512).map(drop)
 }
 
-/// In the virtual machine the script asks the same of keepalived, with the file that is imported here.
+/// In the virtual machine, the script runs the same checks against keepalived, using the file that is imported here.
 #[test]
 #[ignore = "needs root"]
-fn an_imported_definition_forwards_as_keepalived_did() -> Result<()> {
+fn imported_config_forwards_like_keepalived() -> Result<()> {
     let program = onemac_test_env::binary()?;
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/vm.d/import"));

@@ -1,4 +1,5 @@
-//! The lease disturbs no other program, and other programs' changes to nftables do not disturb the host.
+//! Tests that lease renewal does not interfere with other programs, and that their nftables changes do not affect the
+//! lease.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -8,11 +9,12 @@ use onemac_test_env::machine::undisturbed;
 use onemac_test_env::{Host, Lab, Plan, dns::Prober, generation};
 use parking_lot::Mutex;
 
-/// While one loads large rulesets, the kernel has no time for the other's packets.
+/// Runs these tests one at a time. While one test loads large rulesets, the kernel has no time to process another
+/// test's packets.
 static ALONE: Mutex<()> = Mutex::new(());
 
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Time in which a lease is renewed some thirty times.
+/// Long enough for about thirty lease renewals.
 const QUIET: Duration = Duration::from_secs(3);
 
 fn ensure_served(lab: &Lab, when: &str) -> Result<()> {
@@ -23,7 +25,7 @@ fn lease_ms(host: &Host) -> Result<u64> {
     Ok(host.status()?["lease_ms"].as_u64().unwrap_or_default())
 }
 
-/// Whether the kernel's lease still runs.
+/// Returns whether the kernel's lease is still valid.
 fn holds_a_lease(host: &Host) -> Result<bool> {
     let set = host.netns().run("nft", &["list", "set", "netdev", "onemac", "lease"])?;
     Ok(set.contains("expires"))
@@ -36,30 +38,30 @@ fn hosts_with_a_slow_heartbeat_serve_and_miss_no_probes() -> Result<()> {
     let mut plan = Plan::hosts(3).lease("10s");
     plan.definition.heartbeat = Some("2s".into());
     let lab = Lab::start(&plan)?;
-    // Time for more probes than are remembered.
+    // Wait long enough for more probes than the probe history holds.
     sleep(Duration::from_secs(20));
     let warnings = &lab.host(1).status()?["warnings"];
     ensure!(!warnings.to_string().contains("vip-traffic-not-received"), "probes are missed: {warnings}");
     ensure_served(&lab, "with a heartbeat of two seconds")
 }
 
-/// A program that reads a large ruleset starts over at every commit.
+/// A program that reads a large ruleset has to start over after every commit.
 #[test]
 #[ignore = "needs root"]
-fn an_agent_that_goes_on_renewing_commits_nothing() -> Result<()> {
+fn lease_renewal_commits_no_transactions() -> Result<()> {
     let _alone = ALONE.lock();
     undisturbed(renews_and_commits_nothing)
 }
 
 fn renews_and_commits_nothing() -> Result<()> {
-    // If the machine let a lease lapse, the agent would have to commit a new one.
+    // Use a long lease. If a machine stall let it expire, the agent would have to commit a new one.
     let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
     ensure_served(&lab, "before")?;
     let host = lab.host(1);
     let mut quiet = (generation(host.netns())?, Instant::now());
     let mut renewed = 0;
     let mut lowest = u64::MAX;
-    // The agent may still commit the rest of its start.
+    // The agent may still be committing changes from its startup.
     lab.wait_until("renewals, and no transaction for as long", PATIENCE, || {
         let now = generation(host.netns())?;
         let left = lease_ms(host)?;
@@ -69,7 +71,7 @@ fn renews_and_commits_nothing() -> Result<()> {
         }
         renewed += u32::from(left > lowest);
         lowest = left;
-        // On a busy machine there are few readings.
+        // A busy machine yields only a few samples.
         Ok(renewed > 0 && quiet.1.elapsed() > QUIET)
     })?;
     ensure_served(&lab, "meanwhile")?;
@@ -80,16 +82,16 @@ fn renews_and_commits_nothing() -> Result<()> {
     Ok(())
 }
 
-/// Other programs' transactions, large ones among them: neither side waits for the other.
+/// Other programs commit transactions, some of them large. Neither they nor the agent may be blocked by the other.
 #[test]
 #[ignore = "needs root"]
-fn a_host_keeps_its_lease_while_others_load_large_rulesets() -> Result<()> {
+fn lease_survives_large_ruleset_loads() -> Result<()> {
     let _alone = ALONE.lock();
     undisturbed(keeps_its_lease_beside_large_rulesets)
 }
 
 fn keeps_its_lease_beside_large_rulesets() -> Result<()> {
-    // Each transaction takes a processor for a fifth of a second or more: a shorter lease could lapse by that.
+    // Each transaction occupies a CPU for 200 ms or more, which could make a shorter lease expire.
     let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
     let host = lab.host(1);
     let elements: Vec<String> =
@@ -104,7 +106,7 @@ fn keeps_its_lease_beside_large_rulesets() -> Result<()> {
     )?;
     for _ in 0..3 {
         host.netns().run("nft", &["-f", &file.display().to_string()])?;
-        // Beside a program that commits all the time the listing would never end.
+        // The listing would never finish if the agent committed continuously.
         host.netns().run("timeout", &["120", "nft", "list", "ruleset"])?;
     }
     sleep(Duration::from_secs(1));

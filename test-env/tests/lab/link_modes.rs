@@ -1,5 +1,5 @@
-//! The behaviour of switches in each link mode. For the rest, the tests of neighbours, packets, connections and the switch run
-//! with the other modes too.
+//! Tests switch behaviour in each link mode. The neighbour, packet, connection and switch tests also run in the other
+//! modes and cover the rest.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,7 +16,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const IGMP: u8 = 2;
 const LOST: &str = "h2 is not receiving VIP traffic";
 
-/// Asks all machines for their groups, once; they may take a second to answer.
+/// Sends a single IGMP general query. Machines may take up to a second to respond.
 fn ask(querier: &Netns, from: (&str, Ipv4Addr)) -> Result<()> {
     let mut query = [0x11, 10, 0, 0, 0, 0, 0, 0, 2, 125, 0, 0];
     let sum = checksum(&query).to_be_bytes();
@@ -35,7 +35,7 @@ fn wait_members(lab: &Lab, when: &str, hosts: &[usize]) -> Result<()> {
     .map(drop)
 }
 
-/// Checks that all clients are served, and that a port without members gets none of their packets.
+/// Checks that all clients are served, and that ports without group members receive none of their packets.
 fn ensure_served(lab: &Lab, when: &str, outsiders: &[&Netns]) -> Result<()> {
     let taps = outsiders.iter().map(|netns| Capture::start(netns, "eth0")).collect::<Result<Vec<_>>>()?;
     Prober::new(lab.clients(), 60, 60).udp()?.ensure_once(when)?;
@@ -46,7 +46,7 @@ fn ensure_served(lab: &Lab, when: &str, outsiders: &[&Netns]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the clients whose packets to the cluster are among these frames.
+/// Returns the source addresses of the received frames that are addressed to the cluster MAC.
 fn queries(frames: &[Frame], link: &str) -> Vec<IpAddr> {
     let cluster_mac = mac(addr::cluster_mac(link));
     let to_cluster = |data: &[u8]| frames::ends(data).is_some_and(|(_, to)| to == cluster_mac);
@@ -70,7 +70,7 @@ fn wait_probes(lab: &Lab) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_switch_that_snoops_sends_to_the_hosts_alone_whoever_asks_leaves_and_returns() -> Result<()> {
+fn snooping_switch_tracks_group_membership() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease("3s").link("igmp"))?;
     lab.switch().snoop(addr::cluster_mac("igmp"), GROUP)?;
     lab.start_nameservers()?;
@@ -80,7 +80,7 @@ fn a_switch_that_snoops_sends_to_the_hosts_alone_whoever_asks_leaves_and_returns
     wait_probes(&lab)?;
     ensure_served(&lab, "after the start", &[lab.neighbour()])?;
 
-    // The kernel answers queriers, one after the other, also on a host whose agent is dead.
+    // The kernel responds to each querier in turn, even on a host whose agent has been killed.
     lab.host(2).kill_agent();
     for (querier, from) in [
         (lab.neighbour(), (addr::NEIGHBOUR_MAC, addr::NEIGHBOUR4)),
@@ -102,7 +102,7 @@ fn a_switch_that_snoops_sends_to_the_hosts_alone_whoever_asks_leaves_and_returns
     lab.wait_settled()?;
     wait_members(&lab, "after it has returned", &[1, 2, 3])?;
 
-    // No querier asks, and the cable is in another port.
+    // Simulate moving the cable to another port while no querier is active.
     lab.host(1).set_cable(false)?;
     lab.switch().forget_members()?;
     lab.host(1).set_cable(true)?;
@@ -111,8 +111,8 @@ fn a_switch_that_snoops_sends_to_the_hosts_alone_whoever_asks_leaves_and_returns
     ensure_served(&lab, "in the end", &[lab.neighbour()])
 }
 
-/// Waits until the switch floods queries over IPv4, and over IPv6, to a port without a host, or does not; all clients are served
-/// meanwhile.
+/// Waits until the switch's flooding of IPv4 and IPv6 queries to a non-cluster port matches `wanted`. All clients must
+/// be served in the meantime.
 fn wait_floods(lab: &Lab, link: &str, wanted: [bool; 2]) -> Result<()> {
     lab.wait_until(&format!("the switch floods IPv4 and IPv6: {wanted:?}"), PATIENCE, || {
         let tap = Capture::start(lab.neighbour(), "eth0")?;
@@ -123,7 +123,8 @@ fn wait_floods(lab: &Lab, link: &str, wanted: [bool; 2]) -> Result<()> {
     .map(drop)
 }
 
-/// Waits until every machine on the LAN gets an answer to its question for the shared IPv6 address, whichever host owns it.
+/// Waits until every LAN address gets a reply to its neighbour solicitation for the IPv6 VIP, whichever host owns that
+/// client.
 fn wait_answered(lab: &Lab) -> Result<()> {
     let wire = Injector::open(lab.neighbour(), "eth0")?;
     let askers: BTreeSet<_> = neighbour_v6(50).into_iter().collect();
@@ -142,10 +143,10 @@ fn wait_answered(lab: &Lab) -> Result<()> {
     .map(drop)
 }
 
-/// The bridge looks for the group 192.0.2.53, which no machine can join.
+/// The bridge looks up the group by the address 192.0.2.53, which no machine can join.
 #[test]
 #[ignore = "needs root"]
-fn a_linux_bridge_that_snoops_sends_to_the_ports_of_routers_alone() -> Result<()> {
+fn snooping_linux_bridge_forwards_only_to_router_ports() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3).link("igmp"))?;
     let bridge = lab.switch().netns();
     wait_floods(&lab, "igmp", [true, true])?;
@@ -153,7 +154,7 @@ fn a_linux_bridge_that_snoops_sends_to_the_ports_of_routers_alone() -> Result<()
     let querier = |on: u8| bridge.ip(&format!("link set br0 type bridge mcast_querier {on}")).map(drop);
     // Without an address the bridge sends no queries for IPv6 groups.
     bridge.sysctl(&[("net.ipv6.conf.br0.accept_dad", "0"), ("net.ipv6.conf.br0.disable_ipv6", "0")])?;
-    // Time for which the bridge goes on flooding, until its members have answered.
+    // This sets how long the bridge keeps flooding while it waits for membership reports.
     bridge.ip("link set br0 type bridge mcast_query_response_interval 50")?;
     querier(1)?;
     lab.wait_until("all say that nobody is reached", PATIENCE, || {
@@ -175,7 +176,7 @@ fn a_linux_bridge_that_snoops_sends_to_the_ports_of_routers_alone() -> Result<()
 
 #[test]
 #[ignore = "needs root"]
-fn open_vswitch_floods_the_cluster_mac_unless_it_is_told_not_to() -> Result<()> {
+fn open_vswitch_floods_cluster_mac_by_default() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3))?;
     let ovs = OpenVswitch::replace_bridge(&lab)?;
     lab.start_nameservers()?;
@@ -186,10 +187,10 @@ fn open_vswitch_floods_the_cluster_mac_unless_it_is_told_not_to() -> Result<()> 
     lab.blind(&[(lab.host(2), LOST)], || ovs.flood(&port, false), || ovs.flood(&port, true))
 }
 
-/// Like the Linux bridge, it looks groups up by IP address.
+/// Like the Linux bridge, Open vSwitch looks up groups by IP address.
 #[test]
 #[ignore = "needs root"]
-fn open_vswitch_that_snoops_sends_to_the_ports_that_are_named() -> Result<()> {
+fn snooping_open_vswitch_forwards_to_configured_ports() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).link("igmp"))?;
     let ovs = OpenVswitch::replace_bridge(&lab)?;
     lab.start_nameservers()?;
@@ -197,7 +198,7 @@ fn open_vswitch_that_snoops_sends_to_the_ports_that_are_named() -> Result<()> {
     lab.wait_settled()?;
     ovs.configure("set bridge ovs0 mcast_snooping_enable=true")?;
     wait_floods(&lab, "igmp", [true, true])?;
-    // This host joins the group of solicitations anew. The others must still receive them.
+    // This host rejoins the solicited-node multicast group. The other hosts must still receive solicitations.
     lab.host(1).netns().ip("link set onemac0 down\nlink set onemac0 up")?;
     wait_answered(&lab)?;
 

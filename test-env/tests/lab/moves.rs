@@ -1,4 +1,5 @@
-//! The lab's operator: it carries out its orders, and refuses impossible ones before it begins.
+//! Tests that the lab's simulated operator performs the requested moves, and rejects impossible ones before starting
+//! them.
 
 use anyhow::{Result, ensure};
 use onemac_test_env::moves::{Move, Operator};
@@ -6,12 +7,12 @@ use onemac_test_env::{Lab, Plan, poll_until};
 
 #[test]
 #[ignore = "needs root"]
-fn a_crashed_agent_is_started_again_and_the_cluster_followed() -> Result<()> {
+fn operator_restarts_crashed_agent_and_tracks_cluster_state() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
     let mut operator = Operator::prepare(&lab, 1)?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    // Every host runs its own copy of the program.
+    // Every host runs its own copy of the binary.
     let programs = lab.hosts().iter().map(|host| host.program()).collect::<Result<Vec<_>>>()?;
     ensure!(programs[0] != programs[1], "{programs:?}");
     let before = lab.host(2).agent_pid();

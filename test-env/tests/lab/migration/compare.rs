@@ -1,6 +1,6 @@
-//! Runs each setup under keepalived and, after import, under onemac, and checks who serves at every stage.
+//! Runs each setup under keepalived and, after import, under onemac, and checks which host serves at every stage.
 //!
-//! `SETUPS=all` runs all setups, and `SETUPS=NAME,NAME` the named ones.
+//! `SETUPS=all` runs all setups, and `SETUPS=NAME,NAME` runs the named ones.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::process::Command;
@@ -15,7 +15,7 @@ use super::probe::{PORT, Probe};
 use super::setups::{self, Clients, Fault, Setup};
 use super::{PATIENCE, config_path, read_template, start_keepalived, write_config};
 
-/// Setups that run at the same time. They spend most of it waiting.
+/// Number of setups that run concurrently. They spend most of their time waiting.
 const PARALLEL: usize = 5;
 /// The port that the setups' scripts probe.
 const HEALTH_PORT: u16 = 9001;
@@ -178,7 +178,7 @@ impl<'a> Node<'a> {
         Ok(())
     }
 
-    /// The links go down before keepalived ends, so that it cannot tell its peers.
+    /// Powers the host off. The links go down before keepalived exits, so that it cannot notify its peers.
     fn power_off(self) -> Result<()> {
         self.host.power_off()
     }

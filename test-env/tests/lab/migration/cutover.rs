@@ -15,7 +15,8 @@ use super::{PATIENCE, read_template, start_keepalived, write_config};
 
 const GUIDE: &str = include_str!("../../../../docs/how-to/migrate-from-keepalived.md");
 const CLIENTS: u16 = 20;
-/// Far more than a busy machine needs, and less than the router takes to notice a stale ARP entry by itself.
+/// The limit is far more than a busy machine needs, but less than the time the router takes to detect a stale ARP entry
+/// on its own.
 const MAX_OUTAGE: Duration = Duration::from_secs(12);
 
 #[test]
@@ -47,7 +48,7 @@ fn guide_cutover_and_rollback_under_traffic() -> Result<()> {
             for command in commands {
                 pair.run(index, command).with_context(|| format!("{section}: `{command}`"))?;
             }
-            // An operator takes a moment to change terminals.
+            // An operator takes a moment to switch terminals.
             thread::sleep(Duration::from_secs(1));
         }
         let under_onemac = section == "Cut over";
@@ -77,7 +78,8 @@ fn guide_cutover_and_rollback_under_traffic() -> Result<()> {
     Ok(())
 }
 
-/// The shell blocks of a section: the index of the host that the first line names, and the commands.
+/// Returns the shell blocks of a section. Each consists of the index of the host named in its first line, and its
+/// commands.
 fn steps(section: &str) -> Result<Vec<(usize, Vec<&'static str>)>> {
     let text = GUIDE
         .split("\n## ")

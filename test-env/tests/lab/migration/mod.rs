@@ -1,4 +1,5 @@
-//! Migration from keepalived: imported configs behave as the originals do, and the guide's cutover and rollback work.
+//! Tests migration from keepalived: imported configs behave like the originals, and the guide's cutover and rollback
+//! work.
 
 mod compare;
 mod cutover;

@@ -1,4 +1,4 @@
-//! The clients of a keepalived setup.
+//! Test clients for a keepalived setup.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -12,14 +12,14 @@ use super::PATIENCE;
 use super::setups::Clients;
 
 pub const PORT: u16 = 9000;
-/// How long an outcome must last to count: longer than either program takes to fail over.
+/// How long an outcome must persist to count. This is longer than either program takes to fail over.
 const STABLE: Duration = Duration::from_secs(5);
 const SECOND_SUBNET_CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 50);
 const SECOND_SUBNET_VIP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 10);
 /// A server beyond the gateway, on the network of the hosts' eth1.
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 
-/// Finds out from the clients' side which host serves.
+/// Determines which host is serving, as seen by the clients.
 pub struct Probe<'a> {
     lab: &'a Lab,
     clients: Clients,
@@ -81,7 +81,7 @@ impl<'a> Probe<'a> {
     fn who_forwards(&self, timeout: Duration) -> Result<String> {
         let (near, far) = self.session.as_ref().context("no session")?;
         for socket in [near, far] {
-            // Discard what was delayed during a failover.
+            // Discard datagrams that were delayed by a failover.
             socket.set_nonblocking(true)?;
             while socket.recv(&mut [0; 16]).is_ok() {}
             socket.set_nonblocking(false)?;

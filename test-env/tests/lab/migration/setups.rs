@@ -17,30 +17,33 @@ pub struct Setup {
     pub options: &'static [&'static str],
     pub keepalived: &'static str,
     pub onemac: &'static str,
-    /// What the import must say when it exits with 1. Without this, it must exit with 0.
+    /// The note that the import must print when it exits with code 1. If this is `None`, the import must exit with code
+    /// 0.
     pub note: Option<&'static str>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
 pub enum Clients {
-    /// Behind the router; they connect to these VIPs.
+    /// The clients are behind the router and connect to these VIPs.
     Routed(&'static [&'static str]),
-    /// On the hosts' network, in a subnet in which the hosts have only the VIP.
+    /// The clients are on the hosts' network, in a subnet where the VIP is the hosts' only address.
     SecondSubnet,
-    /// On the hosts' network, with the VIP as their gateway and one long-lived UDP session through it.
+    /// The clients are on the hosts' network and use the VIP as their gateway, with one long-lived UDP session through
+    /// it.
     Lan,
 }
 
-/// What makes a host's check fail.
+/// The fault that makes a host's check fail.
 #[derive(Clone, Copy)]
 pub enum Fault {
-    /// The service that the script probes stops. The host can still reply to clients, which shows who has the VIP.
+    /// The service that the script probes stops. The host can still reply to clients, which shows whether it has the
+    /// VIP.
     Service,
     /// eth1 loses its link.
     Uplink,
 }
 
-/// The setups of the regular test suite. They cover the mistakes that an importer makes most easily.
+/// The setups that run in the regular test suite. They cover the most likely importer mistakes.
 pub const REGULAR: &str = "gateway,own-real-server,shared-file,second-subnet,weight-too-small";
 
 const TWO_VIPS: Clients = Routed(&["192.0.2.53", "192.0.2.54"]);

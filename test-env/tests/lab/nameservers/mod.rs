@@ -1,5 +1,6 @@
-//! The guide for nameservers (docs/how-to/nameservers.md), statement by statement: Debian's programs with the page's own configuration,
-//! one program on three hosts at a time, asked through the shared addresses and at the hosts' own.
+//! Verifies each statement in the nameserver guide (docs/how-to/nameservers.md). Each of Debian's nameservers runs on
+//! three hosts with the configuration from the guide, and is queried both through the VIPs and on the hosts' own
+//! addresses.
 
 mod page;
 mod primary;
@@ -24,7 +25,7 @@ use program::{BIND, KNOT, NSD, POWERDNS, Program, UNBOUND};
 use suite::Question;
 
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Settings that keep conntrack's entries until the test reads them, in seconds.
+/// Conntrack timeouts, in seconds, that are long enough to keep entries until the test reads them.
 const KEPT: &[(&str, &str)] = &[
     ("net.netfilter.nf_conntrack_udp_timeout", "3600"),
     ("net.netfilter.nf_conntrack_udp_timeout_stream", "3600"),
@@ -32,36 +33,36 @@ const KEPT: &[(&str, &str)] = &[
 ];
 /// Number of clients of each family that each host serves.
 const CLIENTS: usize = 2;
-/// Number of times that a host gives its clients away and takes them back.
+/// Number of times a host is drained and resumed.
 const MOVES: usize = 2;
 
 #[test]
 #[ignore = "needs root"]
-fn knot_as_the_guide_has_it() -> Result<()> {
+fn knot_works_with_guide_config() -> Result<()> {
     try_out(&KNOT)
 }
 
 #[test]
 #[ignore = "needs root"]
-fn nsd_as_the_guide_has_it() -> Result<()> {
+fn nsd_works_with_guide_config() -> Result<()> {
     try_out(&NSD)
 }
 
 #[test]
 #[ignore = "needs root"]
-fn bind_as_the_guide_has_it() -> Result<()> {
+fn bind_works_with_guide_config() -> Result<()> {
     try_out(&BIND)
 }
 
 #[test]
 #[ignore = "needs root"]
-fn powerdns_as_the_guide_has_it() -> Result<()> {
+fn powerdns_works_with_guide_config() -> Result<()> {
     try_out(&POWERDNS)
 }
 
 #[test]
 #[ignore = "needs root"]
-fn unbound_as_the_guide_has_it() -> Result<()> {
+fn unbound_works_with_guide_config() -> Result<()> {
     try_out(&UNBOUND)
 }
 
@@ -83,7 +84,7 @@ fn try_in(lab: &Lab, program: &Program) -> Result<()> {
     let primary = Primary::start(lab)?;
     let onward = Onward::listen(lab)?;
     let tls = certificate(lab)?;
-    // The servers start before the agents, so that the shared addresses do not exist yet.
+    // Start the servers before the agents, while the VIPs do not exist yet.
     let start = |size: &str| {
         lab.hosts().iter().map(|host| program.start(host, &tls, size)).collect::<Result<Vec<_>>>()
     };
@@ -103,12 +104,12 @@ fn try_in(lab: &Lab, program: &Program) -> Result<()> {
         trial.notifies(&primary)?;
         onward.ensure_from_own_addresses(lab)?;
     }
-    // The shared addresses go and come back.
+    // Restarting the agent removes the VIPs and adds them again.
     lab.host(1).stop_agent()?;
     lab.host(1).start_agent()?;
     lab.wait_settled()?;
     trial.wait_until_served("an agent has stopped and started")?;
-    // With large answers over UDP; and while the agents run.
+    // Restart the servers while the agents are running, this time allowing large UDP responses.
     for (host, server) in lab.hosts().iter().zip(servers) {
         program::stop(host, server)?;
     }
@@ -118,7 +119,7 @@ fn try_in(lab: &Lab, program: &Program) -> Result<()> {
     trial.through_moves()
 }
 
-/// Makes a certificate for all hosts together.
+/// Creates one certificate that all hosts share.
 fn certificate(lab: &Lab) -> Result<PathBuf> {
     let dir = lab.dir().join("tls");
     fs::create_dir_all(&dir)?;
@@ -131,7 +132,7 @@ fn certificate(lab: &Lab) -> Result<PathBuf> {
     Ok(dir)
 }
 
-/// Address from which questions come, and the host that owns it.
+/// A client address and the host that owns it.
 struct Client<'a> {
     address: IpAddr,
     host: &'a Host,
@@ -148,7 +149,7 @@ impl Client<'_> {
     }
 }
 
-/// Returns a host's own address of the same family as another one.
+/// Returns the host's own address in the same family as `like`.
 fn own(host: &Host, like: IpAddr) -> IpAddr {
     if like.is_ipv4() { host.v4().into() } else { host.v6().into() }
 }
@@ -156,7 +157,7 @@ fn own(host: &Host, like: IpAddr) -> IpAddr {
 struct Trial<'a> {
     lab: &'a Lab,
     program: &'a Program,
-    /// Far clients, and machines on the LAN that may transfer the zone: some for every host and family.
+    /// Remote clients, and LAN machines that may transfer the zone. Both lists cover every host and address family.
     clients: Vec<Client<'a>>,
     secondaries: Vec<Client<'a>>,
 }
@@ -176,7 +177,7 @@ impl<'a> Trial<'a> {
         })
     }
 
-    /// Waits until every client is answered through the shared addresses.
+    /// Waits until every client gets responses through the VIPs.
     fn wait_until_served(&self, when: &str) -> Result<()> {
         self.lab
             .wait_until(&format!("answers after {when}"), PATIENCE, || {
@@ -203,7 +204,7 @@ impl<'a> Trial<'a> {
         Ok(answers)
     }
 
-    /// Checks that every client gets the same answers from the shared address, from its host's own address, and as all others.
+    /// Checks that all clients get the same responses, both from the VIP and from their host's own address.
     fn same_answers(&self, questions: &[Question]) -> Result<()> {
         let mut first: Option<Vec<suite::Answer>> = None;
         for client in &self.clients {
@@ -227,7 +228,7 @@ impl<'a> Trial<'a> {
         Ok(())
     }
 
-    /// Checks that dnsperf counts the same response codes through the shared address and at the host's own.
+    /// Checks that dnsperf counts the same response codes on the VIP and on the host's own address.
     fn same_counts(&self) -> Result<()> {
         let file = self.lab.dir().join("dnsperf.queries");
         fs::write(&file, "www.example.org A\nexample.org SOA\nnone.example.org A\nbig.example.org TXT\n")?;
@@ -250,8 +251,8 @@ impl<'a> Trial<'a> {
         Ok(())
     }
 
-    /// Checks conntrack: queries over UDP to the shared addresses have left no entry on any host; those over TCP have, and so
-    /// have all to the hosts' own addresses, and a resolver's own queries.
+    /// Checks that UDP queries to the VIPs have left no conntrack entry on any host. There must be entries for TCP
+    /// queries, for all queries to the hosts' own addresses, and for a resolver's upstream queries.
     fn untracked(&self) -> Result<()> {
         for host in self.lab.hosts() {
             let entries = host.netns().run("conntrack", &["-L"])?;
@@ -275,7 +276,8 @@ impl<'a> Trial<'a> {
         Ok(())
     }
 
-    /// Checks that all hosts have one secret: in one second they give one client the same cookie, and each accepts the others'.
+    /// Checks that all hosts share a DNS cookie secret. Within the same second they give a client the same cookie, and
+    /// each accepts the others' cookies.
     fn cookies(&self) -> Result<()> {
         let Client { address, .. } = self.clients[0];
         let clients = self.lab.clients();
@@ -286,7 +288,8 @@ impl<'a> Trial<'a> {
             self.lab.wait_until("two hosts to make a cookie in the same second", PATIENCE, || {
                 let [one, two] = [ask(1, "0011223344556677")?.cookie, ask(other, "0011223344556677")?.cookie];
                 ensure!(one.len() == 48 && two.len() == 48, "no server cookies: {one:?}, {two:?}");
-                // Client 8 bytes, version and reserved 4, time 4, hash 8 (RFC 9018, section 4).
+                // The layout is 8 bytes of client cookie, 4 of version and reserved, 4 of timestamp and 8 of hash (RFC
+                // 9018, section 4).
                 let same_second = one[24..32] == two[24..32];
                 if same_second && one != two {
                     return Err(Hopeless(format!("cookies of h1 and h{other} differ: {one}, {two}")).into());
@@ -300,7 +303,7 @@ impl<'a> Trial<'a> {
         Ok(())
     }
 
-    /// Checks that secondaries of every host get the whole zone from the shared address, as from the primary.
+    /// Checks that secondaries served by each host get the same complete zone from the VIP as from the primary.
     fn transfers(&self) -> Result<()> {
         let lan: &Netns = self.lab.neighbour();
         let zone = suite::transfer(lan, addr::NEIGHBOUR4.into(), addr::NEIGHBOUR4.into())?;
@@ -317,8 +320,8 @@ impl<'a> Trial<'a> {
         Ok(())
     }
 
-    /// Checks that clients are served while a host gives them away and takes them back: signed answers in fragments, 64 KiB over
-    /// TCP, transfers and notifies.
+    /// Checks that clients are served while a host is drained and resumed. This covers fragmented signed responses, 64
+    /// KiB responses over TCP, zone transfers and NOTIFY messages.
     fn through_moves(&self) -> Result<()> {
         let moved = self.lab.host(2);
         let (over, lan) = (AtomicBool::new(false), self.lab.neighbour());
@@ -339,7 +342,7 @@ impl<'a> Trial<'a> {
                 result
             });
             let mut rounds = 0;
-            // Some requests fall into the last move.
+            // Keep sending until the moves finish, so that some requests overlap with the last one.
             while !over.load(Ordering::Relaxed) || rounds == 0 {
                 for client in of_host(&self.clients, moved) {
                     suite::ask(self.lab.clients(), client.address, client.vip(), &suite::long())
@@ -358,7 +361,8 @@ impl<'a> Trial<'a> {
         })
     }
 
-    /// Checks that a notify to the shared address reaches one host, and those to the hosts' own addresses reach all.
+    /// Checks that a NOTIFY to the VIP reaches only one host, and that sending one to each host's own address updates
+    /// them all.
     fn notifies(&self, primary: &Primary) -> Result<()> {
         let (lan, from) = (self.lab.neighbour(), IpAddr::from(addr::NEIGHBOUR4));
         let serial = |host: &Host| suite::serial(lan, from, host.v4().into());
@@ -394,7 +398,7 @@ fn of_host<'c>(clients: &'c [Client<'_>], host: &Host) -> impl Iterator<Item = &
     clients.iter().filter(move |client| client.host.name() == host.name())
 }
 
-/// Returns the first `each` clients of each host among these.
+/// Returns the first `each` candidates that belong to each host.
 fn of_every_host(lab: &Lab, candidates: Vec<IpAddr>, each: usize) -> Result<Vec<Client<'_>>> {
     let mut chosen: Vec<Client> = Vec::new();
     for address in candidates {

@@ -1,4 +1,5 @@
-//! The machine outside the cluster: a primary with a signed zone, and an onward secondary that receives notifies.
+//! DNS servers outside the cluster: a primary with a signed zone, and a downstream secondary that receives NOTIFY
+//! messages.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -15,13 +16,14 @@ use onemac_test_env::{Lab, Process, addr, poll_until, run};
 use super::suite;
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Number of long TXT records, each of three strings of 213 characters: together nearly 64 KiB, the most that a message holds.
-/// BIND accepts no more than 100 records of a name and type; `PowerDNS` transfers 100 records at a time, in one message.
+/// Number of long TXT records, each with three strings of 213 characters. Together they are almost 64 KiB, the maximum
+/// message size. BIND accepts at most 100 records per name and type, and `PowerDNS` transfers 100 records per message.
 pub const HUGE: usize = 98;
-/// Number of TXT records of one string of 220 characters: together more than a frame holds, and less than 4,096 bytes.
+/// Number of TXT records with one string of 220 characters. Together they exceed one frame but stay below 4,096 bytes.
 pub const BIG: usize = 12;
 
-/// Knot with the zone, which it transfers to the hosts' own addresses alone. It sends no notifies by itself.
+/// A Knot primary that allows zone transfers only to the hosts' own addresses. It does not send NOTIFY messages on its
+/// own.
 #[derive(Debug)]
 pub struct Primary<'a> {
     lab: &'a Lab,
@@ -101,7 +103,7 @@ fn text(lab: &Lab, dir: &Path) -> String {
     )
 }
 
-/// Secondary that receives notifies at the addresses that the page gives to an onward one.
+/// A secondary that listens for NOTIFY messages on the downstream addresses used in the guide.
 #[derive(Debug)]
 pub struct Onward {
     sockets: Vec<(UdpSocket, TcpListener)>,
@@ -122,7 +124,8 @@ impl Onward {
         Ok(Self { sockets: addresses.into_iter().map(open).collect::<Result<_>>()? })
     }
 
-    /// Waits until every host has sent notifies in both families, and checks that all came from hosts' own addresses.
+    /// Waits until every host has sent a NOTIFY in both address families, and checks that all came from the hosts' own
+    /// addresses.
     pub fn ensure_from_own_addresses(&self, lab: &Lab) -> Result<()> {
         let own: BTreeSet<IpAddr> =
             lab.hosts().iter().flat_map(|host| [IpAddr::from(host.v4()), host.v6().into()]).collect();
@@ -136,7 +139,8 @@ impl Onward {
         Ok(())
     }
 
-    /// Returns the senders of notifies since the last call. Knot and BIND use TCP, others UDP.
+    /// Returns the senders of the NOTIFY messages received since the last call. Knot and BIND use TCP, and the others
+    /// use UDP.
     fn heard(&self) -> Vec<IpAddr> {
         let mut heard = Vec::new();
         let mut message = [0; 4096];
@@ -160,7 +164,7 @@ impl Onward {
     }
 }
 
-/// Whether a message is a notify, with operation code 4 (RFC 1996). Some programs ask for the serial number first.
+/// Returns whether a message is a NOTIFY (opcode 4, RFC 1996). Some servers query the serial number first.
 fn is_notify(message: &[u8]) -> bool {
     message.get(2).is_some_and(|flags| flags >> 3 & 15 == 4)
 }

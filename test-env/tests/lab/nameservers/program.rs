@@ -1,4 +1,4 @@
-//! Debian's nameservers: how each is started on a host of the lab, with the page's configuration.
+//! Starts each of Debian's nameservers on a lab host, with the configuration from the guide.
 
 use std::fs;
 use std::path::Path;
@@ -11,19 +11,19 @@ use super::page;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A nameserver program.
+/// A nameserver implementation.
 #[derive(Debug)]
 pub struct Program {
     pub name: &'static str,
-    /// Directory of Debian for its configuration.
+    /// Debian's configuration directory for this server.
     etc: &'static str,
-    /// Configuration files of the page.
+    /// The configuration files that the guide provides.
     files: &'static [&'static str],
-    /// Directory of Debian for its zones.
+    /// Debian's zone directory for this server.
     state: &'static str,
-    /// Commands that start the program as its unit does, but in the foreground and as root.
+    /// Commands that start the server as its systemd unit does, but in the foreground and as root.
     script: &'static str,
-    /// Whether the program gets the zone by transfers; otherwise it is a resolver.
+    /// Whether the server obtains the zone by zone transfer. If not, it is a resolver.
     pub transfers: bool,
     pub tls: bool,
     pub cookies: bool,
@@ -45,7 +45,7 @@ pub const NSD: Program = Program {
     etc: "/etc/nsd",
     files: &["nsd.conf"],
     state: "/var/lib/nsd",
-    // nsd keeps transfers in /tmp, in files named by its process number, which is the same on all hosts here.
+    // nsd stores transfers in /tmp, in files named after its PID, which is the same on all lab hosts.
     script: "mkdir -p /run/nsd /run/tmp; nsd=$(realpath $(command -v nsd)); mount --bind /run/tmp /tmp; $nsd -d -P '' -u ''",
     transfers: true,
     tls: true,
@@ -89,7 +89,8 @@ pub const UNBOUND: Program = Program {
 };
 
 impl Program {
-    /// Starts the program on a host and waits until it listens there. `size` replaces the page's EDNS size, 1232.
+    /// Starts the server on a host and waits until it is listening. `size` replaces the guide's EDNS buffer size of
+    /// 1232.
     pub fn start(&self, host: &Host, tls: &Path, size: &str) -> Result<Process> {
         let dir = host.dir().join(self.name);
         let command = in_place(host.netns(), &dir, &[self.etc, self.state], self.script)?;
@@ -104,7 +105,7 @@ impl Program {
             fs::copy(tls.join(file), etc.join(file))?;
         }
         let mut process = Process::start(command, self.name, &dir.join("log"), false)?;
-        // The host's own addresses always exist; the shared ones come with the agent.
+        // Wait only for the host's own addresses, because the VIPs do not exist until the agent starts.
         let own = [format!("{}:53", host.v4()), format!("[{}]:53", host.v6())];
         let waited = poll_until(PATIENCE, || {
             let sockets = listening(host)?;
@@ -125,14 +126,14 @@ impl Program {
 }
 
 impl Program {
-    /// Returns the end of the program's log on a host.
+    /// Returns the last lines of the server's log on a host.
     pub fn log(&self, host: &Host) -> String {
         let log = fs::read_to_string(host.dir().join(self.name).join("log")).unwrap_or_default();
         log.lines().rev().take(30).collect::<Vec<_>>().into_iter().rev().collect::<Vec<_>>().join("\n")
     }
 }
 
-/// Ends a program, and waits until its ports are free.
+/// Stops a server and waits until its ports are free.
 pub fn stop(host: &Host, process: Process) -> Result<()> {
     drop(process);
     poll_until(PATIENCE, || Ok(listening(host)?.is_empty())).map(drop).context("its ports stay taken")
@@ -142,8 +143,8 @@ fn listening(host: &Host) -> Result<String> {
     host.netns().run("ss", &["-Hlntu", "sport", "=", "53"])
 }
 
-/// Adapts the page's text, which is for host ns1, to this host. On the second host the kernel chooses the addresses that the
-/// program sends from, so that both ways are covered.
+/// Adapts the guide's text, which is written for host ns1, to the given host. On the second host the kernel chooses the
+/// server's source addresses, so that both variants are tested.
 fn on_host(text: &str, host: &Host) -> String {
     let kept = |line: &&str| host.name() != "h2" || !line.contains("or leave it to the kernel");
     let lines: Vec<&str> = text.lines().filter(kept).collect();
@@ -154,7 +155,7 @@ fn on_host(text: &str, host: &Host) -> String {
         + "\n"
 }
 
-/// Replaces the page's IPv6 addresses by those of the lab.
+/// Replaces the guide's IPv6 addresses with the lab's.
 pub fn in_lab(text: &str) -> String {
     text.replace("2001:db8::", "2001:db8:0:1::")
 }

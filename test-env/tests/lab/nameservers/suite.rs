@@ -1,4 +1,4 @@
-//! Questions to the nameservers, and kdig, which asks them.
+//! DNS test queries, and helpers that send them with kdig.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,19 +10,19 @@ use onemac_testkit::command;
 
 use super::primary::{BIG, HUGE};
 
-/// A question and the expected kind of its answer.
+/// A DNS query and the expected properties of its response.
 #[derive(Clone, Debug)]
 pub struct Question {
-    /// Arguments of kdig.
+    /// Arguments for kdig.
     words: Vec<String>,
     status: &'static str,
     truncated: bool,
-    /// Port and protocol of the answer; 853 is DNS over TLS.
+    /// Port and protocol over which the response must arrive. Port 853 is DNS over TLS.
     by: &'static str,
     answers: usize,
 }
 
-/// Answer, without the fields that vary from time to time.
+/// A DNS response, without the fields that vary between queries.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Answer {
     pub status: String,
@@ -34,7 +34,7 @@ pub struct Answer {
     pub bytes: usize,
     /// Name of the server (NSID).
     pub who: String,
-    /// Cookies of client and server.
+    /// The client and server cookies.
     pub cookie: String,
 }
 
@@ -47,7 +47,8 @@ fn truncated(words: &str) -> Question {
     Question { truncated: true, ..question(words, "NOERROR", "53/UDP", 0) }
 }
 
-/// Returns the questions for every nameserver; with DNS over TLS if `tls` has its certificate.
+/// Returns the queries to send to every nameserver. DNS over TLS queries are included if `tls` gives the server's
+/// certificate.
 pub fn questions(tls: Option<&Path>) -> Vec<Question> {
     let mut all = vec![
         question("www.example.org A", "NOERROR", "53/UDP", 1),
@@ -60,7 +61,7 @@ pub fn questions(tls: Option<&Path>) -> Vec<Question> {
         question("www.example.org A +dnssec", "NOERROR", "53/UDP", 2),
         question("none.example.org A +dnssec", "NXDOMAIN", "53/UDP", 0),
         truncated("big.example.org TXT +ignore +bufsize=512"),
-        // Answers of more than 1,232 bytes come over TCP, even if the client would accept more: never in fragments.
+        // Responses larger than 1,232 bytes use TCP even if the client accepts more, so they are never fragmented.
         truncated("big.example.org TXT +dnssec +ignore +bufsize=4096"),
         question("big.example.org TXT +bufsize=1232", "NOERROR", "53/TCP", BIG),
         question("huge.example.org TXT +bufsize=1232", "NOERROR", "53/TCP", HUGE),
@@ -73,18 +74,18 @@ pub fn questions(tls: Option<&Path>) -> Vec<Question> {
     all
 }
 
-/// Returns a question whose signed answer is larger than a frame, over UDP: so it comes in fragments.
+/// Returns a UDP query whose signed response is larger than a frame and is therefore fragmented.
 pub fn in_fragments() -> Vec<Question> {
     vec![question("big.example.org TXT +dnssec +ignore +bufsize=4096", "NOERROR", "53/UDP", BIG + 1)]
 }
 
-/// Returns questions whose answers take more than one packet, over UDP and over TCP.
+/// Returns UDP and TCP queries whose responses span more than one packet.
 pub fn long() -> Vec<Question> {
     let huge = question("huge.example.org TXT +tcp", "NOERROR", "53/TCP", HUGE);
     in_fragments().into_iter().chain([huge]).collect()
 }
 
-/// Returns the first question alone: enough to see whether a server answers, and which.
+/// Returns only the first query, which is enough to see whether a server responds and which one it is.
 pub fn short() -> Vec<Question> {
     questions(None).split_off(0).into_iter().take(1).collect()
 }
@@ -103,7 +104,7 @@ fn kdig(netns: &Netns, client: IpAddr, server: IpAddr, words: &[String]) -> Resu
     command::finish(kdig.args(words))
 }
 
-/// Asks all questions and checks the kind of each answer.
+/// Sends all queries and checks that each response has the expected properties.
 pub fn ask(netns: &Netns, client: IpAddr, server: IpAddr, questions: &[Question]) -> Result<Vec<Answer>> {
     let words = |question: &Question| {
         [&["-q".to_owned()], &question.words[..1], &["-t".to_owned()], &question.words[1..]].concat()
@@ -122,7 +123,7 @@ pub fn ask(netns: &Netns, client: IpAddr, server: IpAddr, questions: &[Question]
     Ok(answers)
 }
 
-/// Reads one answer as kdig prints it.
+/// Parses one response from kdig's output.
 fn read(text: &str) -> Result<Answer> {
     let after = |what: &str, end: &[char]| -> Result<String> {
         let rest = text.split_once(what).with_context(|| format!("no {what:?} in {text}"))?.1;
@@ -145,7 +146,7 @@ fn read(text: &str) -> Result<Answer> {
     })
 }
 
-/// Returns the answer to a question with these cookies, of any kind.
+/// Sends a query with the given cookie and returns the response, whatever its status.
 pub fn ask_with_cookie(netns: &Netns, client: IpAddr, server: IpAddr, cookie: &str) -> Result<Answer> {
     let words = ["www.example.org", "A", "+nobadcookie", &format!("+cookie={cookie}")].map(str::to_owned);
     let text = kdig(netns, client, server, &words)?;
@@ -165,7 +166,7 @@ pub fn notify(netns: &Netns, from: IpAddr, server: IpAddr) -> Result<()> {
     Ok(())
 }
 
-/// Returns the whole zone, by a transfer, in a fixed order.
+/// Transfers the whole zone and returns its records in sorted order.
 pub fn transfer(netns: &Netns, client: IpAddr, server: IpAddr) -> Result<Vec<String>> {
     let text = kdig(netns, client, server, &["example.org", "AXFR"].map(str::to_owned))?;
     ensure!(
