@@ -1,4 +1,4 @@
-//! One host: agents that come and go, and a kernel that stays.
+//! A simulated host. Its agent can exit and restart, while its kernel state persists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,114 +27,115 @@ use crate::mask::Mask;
 use crate::name::name;
 use crate::network::{Damage, Datagram, Newest};
 
-/// Time after which a failed attempt to write a checkpoint is repeated.
+/// Delay before a failed checkpoint write is retried.
 const KEEP_AGAIN: At = 1000 * MS;
 
 /// The files that an agent leaves in its run directory, besides the checkpoint.
 #[derive(Default)]
 struct RunFiles {
-    /// Definition in force, unless the agent has removed all that it had made.
+    /// The active configuration, or `None` if the agent has cleaned up everything it created.
     in_force: Option<Named>,
     kept: Kept,
     decided: Decided,
 }
 
-/// State of a host. The agent's part is lost when it dies.
+/// State of a host. The agent's part of it is lost when the agent crashes.
 #[derive(Default)]
 pub struct Host {
     /// Clock of the host.
     pub clock: Clock,
     /// Kernel of the host.
     pub kernel: Kernel,
-    /// Agent; none while none runs.
+    /// The running agent, if any.
     pub node: Option<Agent>,
-    /// Number of the agent that runs or ran last.
+    /// Sequence number of the current or most recent agent.
     pub agent: u64,
-    /// Start of the agent: earlier reports are recordings, which the transport refuses.
+    /// When the agent started. The transport rejects earlier reports as replays.
     pub(super) began: At,
-    /// Whether the kernel has carried out this agent's first request: to remove the former slice states.
+    /// Whether the kernel has applied this agent's first request, which clears the previous slice states.
     pub emptied: bool,
-    /// Time until which the agent is stopped.
+    /// Time until which the agent is paused.
     pub paused_until: At,
     /// Time of the agent's last heartbeat, on the host's clock.
     pub last_sent: Time,
-    /// Number of faults because of which the host receives nothing.
+    /// Number of active faults that prevent the host from receiving anything.
     pub deaf: u32,
-    /// Number of faults because of which the host's datagrams and frames do not arrive.
+    /// Number of active faults that prevent the host's datagrams and frames from being delivered.
     pub mute: u32,
-    /// Number of faults because of which clients' frames do not arrive.
+    /// Number of active faults that prevent client frames from reaching the host.
     pub unreached: u32,
-    /// Number of faults because of which the other hosts' messages do not arrive at the service device, but elsewhere.
+    /// Number of active faults that prevent other hosts' messages from reaching the service interface, while they still
+    /// arrive by other paths.
     pub off_the_wire: u32,
-    /// Number of faults because of which clients' IPv6 frames do not arrive.
+    /// Number of active faults that prevent IPv6 client frames from reaching the host.
     pub unreached6: u32,
-    /// Number of faults because of which the host's delivery probes reach no other host.
+    /// Number of active faults that prevent the host's delivery probes from reaching any other host.
     pub muffled: u32,
-    /// Time since which the host's answers to clients vanish.
+    /// Time since which the host's replies to clients have been lost.
     pub answers_vanish: Option<At>,
-    /// Whether the agent knows of a machine that answers for the shared address.
+    /// Whether the agent knows of a machine that already responds for the VIP.
     pub(super) is_answered: bool,
-    /// Hosts that the agent's socket does not know: no datagram goes there, and none from there is read.
+    /// Hosts that are unknown to the agent's socket. It neither sends datagrams to them nor reads datagrams from them.
     pub(super) unknown: Vec<usize>,
     run_files: RunFiles,
     /// Time of the last delivery probe from each host.
     pub(super) seen: Seen,
-    /// Last report to the agent about received probes.
+    /// The probe results that were last passed to the agent.
     pub(super) sight: Sight,
-    /// Number of reasons for which each service's health check fails.
+    /// Number of active faults that make each service's health check fail.
     pub ill: Vec<u32>,
-    /// Whether the service device has no carrier.
+    /// Whether the service interface has no carrier.
     pub unplugged: bool,
     pub(super) plugs: u32,
-    /// Time from which on the agent is told of the next frame on its service device.
+    /// Earliest time at which the agent is notified of the next frame on its service interface.
     frames_from: At,
-    /// Time before which no checkpoint can be written.
+    /// Time until which checkpoint writes fail.
     pub no_checkpoint_until: At,
     /// Whether the last checkpoint could not be written.
     pub(super) forgetful: bool,
-    /// Number of the definition on the host's disk.
+    /// Number of the config file on the host's disk.
     pub file: u8,
-    /// Whether the agent is replacing itself, so that a new definition must wait.
+    /// Whether the agent is replacing itself, in which case a new configuration has to wait.
     pub(super) restarting: bool,
-    /// Version of the program's protocol.
+    /// Protocol version of the binary.
     pub version: u8,
-    /// Whether the agent runs with another definition than the cluster's.
+    /// Whether the agent runs with a configuration that differs from the cluster's.
     pub other_definition: bool,
     pub(super) wake: Option<At>,
-    /// Time until which frames wait to be read together.
+    /// Time until which frames are buffered so that they can be read in one batch.
     pub(super) rests_until: At,
-    /// Packets that wait for the agent.
+    /// Packets waiting to be read by the agent.
     pub(super) socket: Vec<Datagram>,
-    /// The kernel's answers, and a frame if one came, while the agent was stopped.
+    /// Kernel replies and frame notifications that arrived while the agent was paused.
     pub(super) answers: Vec<Input>,
     pub(super) kernel_goes_on: bool,
     pub(super) kernel_turn: u64,
-    /// Numbers of the other hosts' agents, as far as the agent knows them.
+    /// Sequence numbers of the other hosts' agents, as known to this agent.
     pub(super) agents: BTreeMap<usize, u64>,
-    /// Damage of the host's port: packets that come, and packets that leave.
+    /// Inbound and outbound impairments of the host's switch port.
     pub port: (Damage, Damage),
     /// Whether a client on a network without a router is in the ARP table.
     pub(super) knows_neighbour: bool,
     /// The config's generation on the host's disk.
     history: History,
-    /// Whether the secret on the host's disk is an old one, and whether the running agent has read that.
+    /// Whether the secret on the host's disk is outdated, and whether the running agent is using an outdated secret.
     pub(super) has_old_secret: bool,
     pub(super) uses_old_secret: bool,
-    /// Time from which the agent is told again that a host's datagrams fail authentication.
+    /// For each peer, the earliest time at which the agent is notified again that its datagrams fail authentication.
     pub(super) unauthenticated_from: BTreeMap<usize, At>,
-    /// Times of this host's reports.
+    /// Time at which each of this host's reports was sent.
     pub(super) said: BTreeMap<Stamp, At>,
-    /// Newest report of each host that the core has.
+    /// The newest report from each host that has been passed to the core.
     pub(super) given: BTreeMap<usize, Arc<Report>>,
-    /// Other hosts' lists of connections.
+    /// Connection lists received from other hosts.
     pub(super) lists: ConnectionLists<Newest>,
-    /// Hosts that the agent has seen die, and not return.
+    /// Hosts that the agent has seen go down and that have not come back.
     pub(super) gone: BTreeSet<usize>,
-    /// Slices whose connections have died with hosts, as far as the agent could know.
+    /// Slices whose connections were lost with a failed host, as far as the agent could know.
     pub(super) orphaned: Mask,
-    /// Time at which this agent learnt of the last of those deaths.
+    /// When this agent learned of the most recent of those failures.
     pub(super) deaths_known_since: At,
-    /// Last agent's checkpoint.
+    /// The previous agent's checkpoint.
     pub(super) checkpoint: Option<Box<Checkpoint>>,
     pub(super) greatest_incarnation: u64,
 }
@@ -152,12 +153,12 @@ impl Host {
         }
     }
 
-    /// Whether clients' packets reach the host.
+    /// Returns whether client packets reach the host.
     pub fn is_reached(&self) -> bool {
         self.deaf == 0 && self.unreached == 0 && !self.unplugged
     }
 
-    /// Whether some clients do not reach the host, or its answers do not arrive.
+    /// Returns whether some clients cannot reach the host or do not receive its replies.
     pub fn is_useless(&self) -> bool {
         !self.is_reached() || self.unreached6 > 0 || self.mute > 0 || self.answers_vanish.is_some()
     }
@@ -167,19 +168,19 @@ impl Host {
         self.node.as_ref().is_some_and(|n| n.state() == HostState::Leaving)
     }
 
-    /// Removes the last agent's checkpoint, and the commands that it has kept for the next one.
+    /// Removes the previous agent's checkpoint and the operator overrides that it saved for its successor.
     pub(super) fn forget(&mut self) {
         (self.checkpoint, self.run_files.decided) = (None, Decided::default());
     }
 
-    /// Whether an agent runs and is not stopped.
+    /// Returns whether an agent is running and not paused.
     pub fn awake(&self, now: At) -> bool {
         self.node.is_some() && self.paused_until <= now
     }
 }
 
 impl World {
-    /// Starts an agent where none runs.
+    /// Starts an agent, unless one is already running.
     pub fn start(&mut self, host: usize, kind: Incarnation) {
         if self.hosts[host].node.is_some() {
             return;
@@ -188,7 +189,7 @@ impl World {
         let run_files = std::mem::take(&mut self.hosts[host].run_files);
         let RunFiles { in_force, kept, decided } =
             if kind == Incarnation::Same { run_files } else { RunFiles::default() };
-        // After a kill the definition in force goes on, and the file is read as by a reload.
+        // After a crash, the active configuration stays in effect and the file is loaded as if by a reload.
         let in_force =
             in_force.filter(|_| !self.hosts[host].other_definition).unwrap_or_else(|| file.clone());
         let Some(me) = in_force.definition.host(&name(host)).cloned() else { return };
@@ -218,7 +219,7 @@ impl World {
             incarnation,
             leftover: h.kernel.holds.told.clone(),
             lease_until: Some(h.kernel.lease_until),
-            // A checkpoint that cannot be written now may be older than the last report.
+            // If checkpoint writes are currently failing, the stored checkpoint may be older than the last report.
             checkpoint: h
                 .checkpoint
                 .take()
@@ -232,7 +233,7 @@ impl World {
         let run = ((host as u64) << 32 | h.agent).to_le_bytes();
         h.emptied = node.state() != HostState::Joining;
         let goes_on = h.emptied;
-        // An agent that continues an incarnation knows the deaths that its predecessor recorded.
+        // An agent that resumes an incarnation knows about the host failures that its predecessor recorded.
         if !goes_on || h.forgetful {
             h.orphaned = Mask::default();
         }
@@ -269,11 +270,12 @@ impl World {
         if self.hosts[host].unplugged {
             self.feed(host, Input::Link { up: false });
         }
-        // A check has a result at once: an agent that continues its incarnation may know an old one.
+        // Report health check results immediately, because an agent that resumes its incarnation may have outdated
+        // ones.
         self.tell_healths(host);
     }
 
-    /// Kills the agent; of its requests to the kernel, only the first may still be carried out.
+    /// Kills the agent. Only the first of its queued kernel requests may still be applied.
     pub(super) fn agent_dies(&mut self, host: usize) {
         if self.agent_goes(host).is_some() {
             let h = &mut self.hosts[host];
@@ -282,7 +284,7 @@ impl World {
         }
     }
 
-    /// Cuts a host's power: its kernel stops at once, and its run directory is lost.
+    /// Cuts a host's power. Its kernel stops immediately and its run directory is lost.
     pub(super) fn power_cut(&mut self, host: usize) {
         self.agent_dies(host);
         let h = &mut self.hosts[host];
@@ -292,7 +294,8 @@ impl World {
         self.connections_die(host);
     }
 
-    /// Ends the agent in order, with everything that it has made. The last host leaves its kernel to the lease.
+    /// Shuts the agent down gracefully and removes everything it created. The last host leaves its kernel state in
+    /// place until the lease expires.
     pub(super) fn agent_ends(&mut self, host: usize) {
         self.tell(|| format!("{} ends", name(host)));
         self.observer.ends(host);
@@ -320,7 +323,7 @@ impl World {
         Some(agent)
     }
 
-    /// Adds a request to the queue of a kernel.
+    /// Queues a request for a host's kernel.
     pub(super) fn ask_kernel(&mut self, host: usize, work: Work) {
         let idle = self.hosts[host].kernel.queue.is_empty();
         let agent = self.hosts[host].agent;
@@ -339,7 +342,7 @@ impl World {
         self.at(at, Event::Kernel { host, turn });
     }
 
-    /// Carries out all waiting requests, since reading the kernel's rules waits for them.
+    /// Applies all queued requests, because reading the kernel's rules waits for them to complete.
     fn kernel_finishes(&mut self, host: usize) {
         self.hosts[host].kernel.stuck_until = 0;
         while !self.hosts[host].kernel.queue.is_empty() {
@@ -348,7 +351,7 @@ impl World {
         }
     }
 
-    /// Carries out the first request in a kernel's queue.
+    /// Applies the first request in a kernel's queue.
     pub(super) fn kernel_works(&mut self, host: usize, turn: u64) -> Moved {
         let h = &mut self.hosts[host];
         if h.kernel_turn != turn || h.kernel.queue.is_empty() {
@@ -367,7 +370,7 @@ impl World {
         self.counts.commits += 1;
         self.connections_die(host);
         let h = &mut self.hosts[host];
-        // A later request has a newer lease, as in the agent's netfilter thread.
+        // Use the newer lease from a later request if there is one, as the agent's netfilter thread does.
         let newer =
             h.kernel.queue.iter().rev().filter(|(by, _)| *by == agent).find_map(|(_, work)| work.lease());
         match work {
@@ -385,7 +388,7 @@ impl World {
             Work::Apply(change, elsewhere, decided) => {
                 let refused = self.dice.chance(h.kernel.refuses);
                 let lease_until = newer.unwrap_or(change.lease_until);
-                // A refused change may have been made: only the answer got lost.
+                // A change that is reported as failed may still have been applied, with only the reply lost.
                 if !refused || self.dice.chance(200) {
                     let c = &self.config;
                     h.kernel.holds = Holds::of(&change.slices, elsewhere, &c.services, c.slices);
@@ -395,7 +398,7 @@ impl World {
                     h.emptied |= h.agent == agent;
                 }
                 if refused {
-                    // The agent repeats the request a heartbeat later.
+                    // The agent retries the request one heartbeat later.
                     let takes = self.takes(host);
                     self.knowledge.delayed(host, self.now, takes);
                 }
@@ -408,7 +411,7 @@ impl World {
         Moved::Kernel(host)
     }
 
-    /// Returns the longest time until a host's kernel follows a decision that its agent makes now.
+    /// Returns the maximum time until a host's kernel applies a decision that its agent makes now.
     pub(super) fn takes(&self, host: usize) -> At {
         let heartbeats = self.config.timing.heartbeat * 2;
         slowest(heartbeats) + self.hosts[host].kernel.takes(self.now)
@@ -425,13 +428,14 @@ impl World {
         }
     }
 
-    /// Lets the service device receive a frame. The agent is told of it once a heartbeat; a stopped one, when it continues.
+    /// Delivers a frame to the service interface. The agent is notified at most once per heartbeat, and a paused agent
+    /// is notified when it resumes.
     pub(super) fn framed(&mut self, host: usize) {
         let h = &mut self.hosts[host];
         if h.node.is_none() || self.now < h.frames_from {
             return;
         }
-        // On a fixed grid, as in the program: a frame that comes a little early still counts.
+        // Use a fixed schedule, as the real binary does, so that a frame that arrives slightly early still counts.
         let heartbeat = h.clock.lasts(self.config.timing.heartbeat);
         h.frames_from =
             if self.now < h.frames_from + heartbeat { h.frames_from } else { self.now } + heartbeat;
@@ -441,7 +445,7 @@ impl World {
         }
     }
 
-    /// Replaces an agent by the next one as soon as nothing moves on its host.
+    /// Replaces an agent with a new one as soon as no slices are moving on its host.
     pub(super) fn restart(&mut self, host: usize, agent: u64) {
         let h = &mut self.hosts[host];
         if h.agent != agent || h.node.is_none() {
@@ -469,7 +473,7 @@ impl World {
         self.at(at, Event::Start { host, incarnation: Incarnation::Same });
     }
 
-    /// Writes an agent's checkpoint, if possible; otherwise tries again later.
+    /// Writes an agent's checkpoint, or schedules a retry if that fails.
     pub(super) fn keep(&mut self, host: usize, checkpoint: Option<Box<Checkpoint>>) {
         let h = &mut self.hosts[host];
         h.forgetful = self.now < h.no_checkpoint_until;
@@ -491,7 +495,7 @@ impl World {
         }
     }
 
-    /// Continues a stopped agent: its timer, its datagrams and its kernel's answers are all ready at once.
+    /// Resumes a paused agent. Its timer, datagrams and kernel replies all become ready at the same time.
     pub(super) fn resume(&mut self, host: usize) {
         if self.hosts[host].node.is_none() || self.hosts[host].paused_until > self.now {
             return;

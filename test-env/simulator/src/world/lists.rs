@@ -1,5 +1,7 @@
-//! Lists of connections, for the owner of slices whose connections have died with a host: it asks the others for lists, keeps
-//! them as the daemon does, and gives them to its kernel with the inherited slices.
+//! Simulates the exchange of connection lists.
+//!
+//! A host that inherits slices from a failed host requests connection lists from its peers, stores them as the daemon
+//! does, and passes them to its kernel along with the inherited slices.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -18,16 +20,16 @@ use crate::mask::Mask;
 use crate::name::{index, name};
 use crate::network::{Ask, Content, Newest};
 
-/// Longest time for a conntrack scan of some slices, in microseconds.
+/// Maximum duration of a conntrack scan for a set of slices, in microseconds.
 const SCAN_US: u64 = 5_000;
 
 impl World {
-    /// Returns the connections elsewhere that the kernel of a host must know.
+    /// Returns the connections on other hosts that this host's kernel needs to know about.
     pub(super) fn elsewhere(&self, host: usize, slices: &SliceStates) -> Elsewhere {
         self.hosts[host].lists.elsewhere(slices).copied().collect()
     }
 
-    /// Sends an agent's request for a list to a host.
+    /// Sends an agent's request for a connection list to another host.
     pub(super) fn ask(&mut self, host: usize, of: &str, ask: Ask) {
         self.tell(|| {
             format!("{} asks {of} for its connections: {:?} {}", name(host), ask.round, told(&ask.slices))
@@ -36,7 +38,7 @@ impl World {
         self.send_to(host, of, Content::Ask(Rc::new(ask)));
     }
 
-    /// Lets an agent scan conntrack for a request; it answers when the scan has ended.
+    /// Starts a conntrack scan in response to a request. The agent replies when the scan has finished.
     pub(super) fn asked(&mut self, host: usize, by: usize, ask: &Ask) {
         let h = &mut self.hosts[host];
         let Some(node) = &h.node else { return };
@@ -52,7 +54,7 @@ impl World {
         self.at(at, Event::Seen { host, agent, seen });
     }
 
-    /// Sends the lists after a scan, a message for each service.
+    /// Sends the connection lists after a scan, using one message per service.
     pub(super) fn seen(&mut self, host: usize, agent: u64, seen: Seen) {
         let h = &mut self.hosts[host];
         let Some(node) = h.node.as_ref().filter(|_| h.agent == agent) else { return };
@@ -78,7 +80,7 @@ impl World {
         found.filter(|(slice, _)| slices.contains(*slice)).collect()
     }
 
-    /// Gives an agent a list of connections.
+    /// Delivers a connection list to an agent.
     pub(super) fn listed(&mut self, host: usize, from: usize, list: &List<Newest>) {
         let h = &mut self.hosts[host];
         let Some(node) = &h.node else { return };
@@ -93,12 +95,12 @@ impl World {
         }
     }
 
-    /// Notes the slices whose connections have died, as far as an agent could know: by the last reports of hosts that it has seen
-    /// die.
+    /// Records the slices whose connections an agent could know to be lost, based on the last reports of the hosts that
+    /// it has seen fail.
     pub(super) fn note_deaths(&mut self, host: usize, decision: &Decision) {
         let h = &mut self.hosts[host];
         match decision {
-            // In this incarnation it has received no report yet, and asks anew.
+            // The new incarnation has not received any reports yet, and sends new requests.
             Decision::Started { .. } => h.deaths_known_since = self.now,
             Decision::HostAlive { host: back, .. } => {
                 if let Some(back) = index(back) {
@@ -117,8 +119,8 @@ impl World {
         }
     }
 
-    /// Returns slices whose connections have died, and whose owner sends their clients no resets, although it has known for
-    /// `patience` and all other hosts with connections can answer.
+    /// Returns the slices with lost connections whose owner does not send resets to the clients, although it has known
+    /// about the loss for `patience` and all other hosts with connections are able to reply.
     pub fn unanswered(&self, patience: At) -> Vec<(usize, Mask)> {
         let knows = |h: &Host| h.node.is_some() && h.deaths_known_since + patience <= self.now;
         let hosts = self.hosts.iter().enumerate().filter(|(_, h)| knows(h));
@@ -150,7 +152,7 @@ pub struct Seen {
     newest: Vec<Newest>,
 }
 
-/// Returns the slices whose connections may have lived on a host, by its report.
+/// Returns the slices in which a host may have had connections, according to its report.
 fn lived_on(report: &Report, services: &[Service], slices: u32) -> Mask {
     let all = [&report.claims, &report.moving].into_iter().chain(report.relayed.values());
     all.fold(Mask::default(), |mask, claims| mask.or(&Mask::of(claims, services, slices)))

@@ -1,4 +1,4 @@
-//! Messages between agents: what they send becomes packets, and packets become reports.
+//! Carries messages between agents, turning their output into packets and received packets into reports.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use crate::clock::{MS, nanos};
 use crate::name::{index, name};
 use crate::network::{Content, Datagram};
 
-/// Limit of recorded messages of a host.
+/// Maximum number of recorded messages per host.
 const RECORDS: usize = 60;
 
 impl World {
-    /// Sends a host's own report. Returns whether there is another host.
+    /// Sends a host's own report. Returns whether the cluster has any other hosts.
     pub(super) fn publish(&mut self, host: usize, report: &Report, outgoing: Outgoing) -> bool {
         self.show(|observer, world| observer.published(world, host, report));
         self.hosts[host].said.insert(report.stamp, self.now);
@@ -36,7 +36,7 @@ impl World {
         self.config.hosts > 1
     }
 
-    /// Sends an agent's answer to one host, or its relayed messages of another one.
+    /// Sends an agent's reply to a single host, or the messages that it relays for another host.
     pub(super) fn unicast(&mut self, host: usize, unicast: Unicast) {
         let messages: Vec<Rc<[u8]>> = unicast.messages.into_iter().map(Rc::from).collect();
         if let Some(to) = index(&unicast.to) {
@@ -47,13 +47,14 @@ impl World {
     fn send_messages(&mut self, from: usize, to: usize, messages: &[Rc<[u8]>]) {
         let agents = (self.hosts[from].agent, self.hosts[from].agents.get(&to).copied().unwrap_or_default());
         for bytes in messages {
-            // Before a handshake a greeting goes in place of a message.
+            // Until the handshake has completed, a greeting is sent instead of the message.
             let bytes = Some(Rc::clone(bytes)).filter(|_| agents.1 != 0);
             self.send(to, Datagram { from, content: Content::Datagram { agents, bytes } });
         }
     }
 
-    /// Authenticates a datagram as the shipped program does: one for another agent is answered by a greeting.
+    /// Authenticates a datagram as the real binary does. A datagram addressed to a different agent gets a greeting in
+    /// reply.
     fn is_for(&mut self, host: usize, from: usize, agents: (u64, u64)) -> bool {
         let h = &mut self.hosts[host];
         let is_ours = agents.1 == h.agent;
@@ -66,7 +67,7 @@ impl World {
         is_ours
     }
 
-    /// Lets an agent read its waiting packets. The core gets all their reports together.
+    /// Makes an agent read its queued packets. All reports in them are passed to the core in one batch.
     pub(super) fn receive(&mut self, host: usize, packets: Vec<Datagram>) {
         let (mut frames, mut messages) = (Vec::new(), Vec::new());
         for Datagram { from, content } in packets {
@@ -105,7 +106,7 @@ impl World {
         self.follow_up(host);
     }
 
-    /// Tells an agent of a datagram with another secret, at most as often as its socket does.
+    /// Notifies an agent of a datagram signed with a different secret, with the same rate limit as the real socket.
     fn fails_authentication(&mut self, host: usize, from: usize) {
         let due = self.hosts[host].unauthenticated_from.entry(from).or_default();
         if self.now >= *due {
@@ -114,7 +115,7 @@ impl World {
         }
     }
 
-    /// Notes the reports that a core has got.
+    /// Records the reports that a core has received.
     fn note_heard(&mut self, host: usize, input: Input) {
         match input {
             Input::Heard(reports) => {
@@ -142,7 +143,7 @@ impl World {
         }
     }
 
-    /// Records some of a host's frames, to replay them.
+    /// Records some of a host's frames for later replay.
     fn record(&mut self, host: usize, bytes: &Rc<[u8]>) {
         if let Some(records) = self.records.get_mut(host).filter(|r| r.len() < RECORDS)
             && self.dice.chance(300)
@@ -151,10 +152,10 @@ impl World {
         }
     }
 
-    /// Lets old frames of a host arrive once more, in the old order.
+    /// Delivers a host's old frames again, in their original order.
     pub(super) fn replay(&mut self, of: usize, to: usize, ms: u64) {
         let records = self.records.get(of).cloned().unwrap_or_default();
-        // The fault that has held them back releases them at once, or nearly.
+        // The fault that delayed the frames releases them almost simultaneously.
         let all = nanos(self.config.timing.heartbeat) / 3;
         let gap = all.min(ms * MS) / (records.len() as u64 + 1);
         for (i, bytes) in records.into_iter().enumerate() {

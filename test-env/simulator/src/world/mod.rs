@@ -1,4 +1,4 @@
-//! The world: hosts, links and a queue of events.
+//! The simulated world, consisting of hosts, links and an event queue.
 
 mod admin;
 mod connections;
@@ -42,41 +42,41 @@ use crate::mask::Mask;
 use crate::name::{index, name};
 use crate::network::{Ask, Content, Datagram, Network};
 
-/// Interval of checks without an event.
+/// Interval between periodic invariant checks.
 const CHECK_EVERY: At = 20 * MS;
 
-/// Event at one host, or at all.
+/// An event that affects one host or all hosts.
 #[derive(Debug)]
 enum Event {
-    /// A fault of the plan, by its index.
+    /// The planned fault with this index starts.
     Fault(usize),
-    /// The end of a fault of the plan, by its index.
+    /// The planned fault with this index ends.
     Mend(usize),
     /// An agent starts.
     Start { host: usize, incarnation: Incarnation },
-    /// An agent that is to restart checks whether it can.
+    /// An agent with a pending restart checks whether it can restart now.
     Restart { host: usize, agent: u64 },
-    /// A frame of a client reaches all hosts.
+    /// A client frame reaches all hosts.
     Client,
-    /// The hosts send delivery probes, and read those that have come.
+    /// The hosts send delivery probes and read the ones they have received.
     Probes,
     /// The router's reply to a probe arrives.
     Reply { host: usize, agent: u64 },
     /// An agent's timer fires.
     Wake { host: usize, agent: u64 },
-    /// An agent continues after a pause.
+    /// An agent resumes after a pause.
     Resume { host: usize },
-    /// An agent tries again to write its checkpoint.
+    /// An agent retries writing its checkpoint.
     Keep { host: usize, agent: u64 },
     /// A datagram arrives.
     Arrive { to: usize, datagram: Datagram },
     /// An agent reads its socket.
     Read { host: usize },
-    /// An agent has scanned conntrack for a request.
+    /// An agent has finished a conntrack scan for a request.
     Seen { host: usize, agent: u64, seen: Seen },
-    /// A kernel has carried out the first request in its queue.
+    /// A kernel has applied the first request in its queue.
     Kernel { host: usize, turn: u64 },
-    /// The checkers check.
+    /// The periodic invariant checks run.
     Check,
 }
 
@@ -106,24 +106,24 @@ impl Ord for Queued {
     }
 }
 
-/// Counts of events.
+/// Event counters.
 #[derive(Clone, Debug, Default)]
 pub struct Counts {
-    /// Faults that took place, by [`Fault::kind`].
+    /// Number of injected faults, by [`Fault::kind`].
     pub faults: BTreeMap<String, u64>,
-    /// Runs in which the cost of one host's fault, or of an operator's work, was checked.
+    /// Number of runs in which the impact of a single faulty host or of operator actions was checked.
     pub judged: u64,
     /// Number of datagrams sent.
     pub datagrams: u64,
     /// Number of probes sent to the router.
     pub router_probes: u64,
-    /// Number of changes in kernels.
+    /// Number of kernel changes.
     pub commits: u64,
-    /// Number of requests for lists of connections.
+    /// Number of requests for connection lists.
     pub asks: u64,
-    /// Number of lists that came in time.
+    /// Number of connection lists that arrived in time.
     pub lists: u64,
-    /// Number of lists that came after the slice had been given up.
+    /// Number of connection lists that arrived after the slice had been released.
     pub late_lists: u64,
 }
 
@@ -131,47 +131,48 @@ pub struct Counts {
 pub struct World {
     /// Parameters of the run.
     pub config: Config,
-    /// Definition that all hosts have, or should have in the end.
+    /// The configuration that all hosts have or should eventually have.
     pub cluster: Cluster,
-    /// The files that were needed so far, by number.
+    /// Cache of the config files generated so far, by number.
     files: BTreeMap<u8, Named>,
-    /// Agent of another cluster on the service wire, and the host whose name it has.
+    /// A foreign cluster's agent on the service network, and the index of the host whose name it uses.
     stranger: Option<(Agent, usize)>,
-    /// Number of machines outside the cluster that answer for the shared address.
+    /// Number of machines outside the cluster that respond for the VIP.
     pub foreign_owners: u32,
     /// The machine that hosts probe.
     pub router: RouterState,
     /// Whether a test feeds the agents messages of machines that this world does not model. Liveness cannot be checked then.
     pub has_unmodelled_machines: bool,
-    /// True time.
+    /// Current real time in the simulation.
     pub now: At,
     /// The hosts.
     pub hosts: Vec<Host>,
     /// The links.
     pub network: Network,
-    /// Spread of news between the hosts.
+    /// What each host has learned about the others.
     pub knowledge: Knowledge,
-    /// Counts so far.
+    /// Event counters.
     pub counts: Counts,
-    /// Lines of the story, if it is requested.
+    /// Lines of the trace, if it was requested.
     pub story: Option<Vec<String>>,
     plan: Vec<Planned>,
-    /// Recorded messages of each host, if some are to be replayed.
+    /// Recorded messages of each host, if the plan replays any.
     records: Vec<Vec<Rc<[u8]>>>,
     dice: Dice,
     queue: BinaryHeap<Reverse<Queued>>,
     number: u64,
     observer: Box<dyn Observer>,
-    /// Longest delay of a process, in microseconds.
+    /// Maximum scheduling delay of a process, in microseconds.
     late_us: u64,
-    /// Slices that each host should accept, with the members and the definition for which they were last computed.
+    /// Cache of the slices that each host should accept, with the members and configuration for which they were
+    /// computed.
     pub wanted: RefCell<Wanted>,
 }
 
-/// Members of a view, their definition, and the slices that each host should accept.
+/// The members of a view, their configuration, and the slices that each host should accept.
 pub type Wanted = (BTreeMap<String, Member>, DefinitionId, Rc<[Mask]>);
 
-/// Describes slice states that a kernel is asked for.
+/// Describes the slice states that are requested from a kernel.
 fn told(service: &str, held: &ServiceSlices) -> String {
     let list = |slices: &SliceSet| format!("{:?}", slices.iter().collect::<Vec<_>>());
     let mut text = format!("{service}: {}", list(&held.accepted));
@@ -193,7 +194,7 @@ fn told(service: &str, held: &ServiceSlices) -> String {
 }
 
 impl World {
-    /// Creates a world in which all hosts are about to start and the plan is about to happen.
+    /// Creates a world with the start of every host and the planned faults scheduled.
     pub fn new(config: Config, plan: &[Planned], observer: impl Observer + 'static) -> Self {
         let mut dice = Dice::new(config.seed, 3);
         let first = files::file(&config, 0);
@@ -204,7 +205,7 @@ impl World {
             host.ill = vec![0; config.services.len()];
             host.seen = vec![Default::default(); config.hosts];
         }
-        // Delays of timers on a loaded machine, but always less than half a heartbeat.
+        // Timers fire late on a loaded machine, but always by less than half a heartbeat.
         let late_us = dice.pick(&[500, 3_000, 3_000, 40_000]);
         let late_us = late_us.min(config.timing.heartbeat.as_micros() as u64 * 2 / 5);
         let mut world = World {
@@ -237,7 +238,7 @@ impl World {
         world
     }
 
-    /// Queues the starts, the faults of the plan and the checks.
+    /// Schedules the agent starts, the planned faults and the periodic checks.
     fn arrange(&mut self) {
         let apart = match self.dice.roll(3) {
             _ if self.config.kind != Kind::Wild => 100,
@@ -266,14 +267,15 @@ impl World {
         self.queue.push(Reverse(Queued { at, number: self.number, event }));
     }
 
-    /// Adds a line to the story.
+    /// Appends a line to the trace.
     pub fn tell(&mut self, line: impl FnOnce() -> String) {
         if let Some(story) = &mut self.story {
             story.push(format!("{:>9.3} ms  {}", self.now as f64 / MS as f64, line()));
         }
     }
 
-    /// Lets time pass until `end` or until `done`, which is called now and then; stops at a violation.
+    /// Runs the simulation until `end` or until `done`, which is called periodically, returns `true`. Stops early on an
+    /// invariant violation.
     pub fn run(&mut self, end: At, mut done: impl FnMut(&World) -> bool) -> Result<bool, Violation> {
         while self.queue.peek().is_some_and(|q| q.0.at <= end) {
             let Some(Reverse(next)) = self.queue.pop() else { break };
@@ -291,7 +293,7 @@ impl World {
         Ok(false)
     }
 
-    /// Carries out one event.
+    /// Handles one event.
     fn happen(&mut self, event: Event) -> Moved {
         match event {
             Event::Fault(i) => self.fault(i),
@@ -329,7 +331,7 @@ impl World {
         if h.paused_until > self.now {
             return;
         }
-        // A heartbeat acknowledges earlier messages, so these are read first.
+        // Read pending messages first, because the heartbeat acknowledges them.
         if self.config.reads_together {
             self.read(host);
         }
@@ -341,12 +343,12 @@ impl World {
         }
     }
 
-    /// Gives an agent an input, and carries out its decisions.
+    /// Passes an input to an agent and carries out its decisions.
     pub fn feed(&mut self, host: usize, input: Input) {
         self.step(host, |agent, now| agent.handle(now, input));
     }
 
-    /// Tells an agent something at the time of its clock, and carries out its decisions.
+    /// Calls `tell` with an agent and its local time, then carries out the agent's decisions.
     fn step<T>(&mut self, host: usize, tell: impl FnOnce(&mut Agent, Time) -> T) {
         let h = &mut self.hosts[host];
         if let Some(agent) = &mut h.node {
@@ -382,7 +384,7 @@ impl World {
         }
     }
 
-    /// Carries out the decisions of an agent's core; returns whether any datagram was sent.
+    /// Carries out the decisions of an agent's core and returns whether any datagram was sent.
     fn carry_out(&mut self, host: usize) -> bool {
         let mut sent = false;
         let now = self.hosts[host].clock.read(self.now);
@@ -421,7 +423,7 @@ impl World {
                 let h = &mut self.hosts[host];
                 let clock = h.clock;
                 if h.node.as_ref().is_some_and(|agent| agent.definitions.in_force().hosts.len() == 1) {
-                    // By its definition no other host could take over: each step counts as a heartbeat.
+                    // The configuration has no other host that could take over, so every step counts as a heartbeat.
                     h.last_sent = clock.read(self.now);
                 }
                 self.tell(|| {
@@ -449,7 +451,7 @@ impl World {
         }
     }
 
-    /// Sends a datagram: it arrives once, twice or not at all.
+    /// Sends a datagram, which may be delivered once, twice or not at all.
     fn send(&mut self, to: usize, datagram: Datagram) {
         self.counts.datagrams += 1;
         let (from, sender) = (datagram.from, &self.hosts[datagram.from]);
@@ -467,7 +469,7 @@ impl World {
             way.try_fold(at, |at, damage| damage.pass(&mut world.dice, at, &datagram.content))
         };
         if self.dice.chance(self.network.doubles) {
-            // The copy may come much later, from some forgotten queue.
+            // The duplicate may be stuck in a queue and arrive much later.
             let later = if self.dice.chance(200) { self.dice.roll(3000) * MS } else { 0 };
             let at = sent + self.network.way(&mut self.dice) + later;
             if let Some(at) = port(self, at) {
@@ -511,7 +513,7 @@ impl World {
         self.receive(to, vec![datagram]);
     }
 
-    /// Lets an agent read its waiting datagrams; a stopped one does so when it continues.
+    /// Makes an agent read its queued datagrams. A paused agent reads them when it resumes.
     fn read(&mut self, host: usize) {
         if self.hosts[host].awake(self.now) {
             let socket = std::mem::take(&mut self.hosts[host].socket);
@@ -519,12 +521,13 @@ impl World {
         }
     }
 
-    /// Returns the double ownership that a partition excused.
+    /// Returns statistics on split brain that was tolerated because of a partition.
     pub fn excused(&self) -> Excused {
         self.observer.excused()
     }
 
-    /// Returns, by service, whether the hosts without this one may serve it, and would take its slices.
+    /// Returns, for each service, whether the hosts other than `lone` are allowed to serve it and would take over its
+    /// slices.
     pub fn could_be_served_without(&self, lone: Option<usize>) -> Vec<bool> {
         let counts = |host: &String| index(host) != lone;
         let suffice = self.config.partition.suffices(&self.cluster, counts);
@@ -533,7 +536,8 @@ impl World {
         self.cluster.services.iter().map(|service| suffice && takes(service)).collect()
     }
 
-    /// Returns the members of a view of all these hosts that run, by their true state and not by reports.
+    /// Returns a view's members for the running hosts that `counts` selects, based on their actual state rather than
+    /// their reports.
     pub fn members(&self, counts: impl Fn(usize) -> bool) -> BTreeMap<String, Member> {
         let ill = |host: &Host| {
             let ill = self.config.services.iter().zip(&host.ill).filter(|(_, reasons)| **reasons > 0);
@@ -547,8 +551,8 @@ impl World {
         hosts.filter_map(|(i, host)| Some((name(i), member(host)?))).collect()
     }
 
-    /// Returns the slices whose new flows each host serves now: those that its kernel accepts by itself, and those that others
-    /// relay to it and that it accepts then.
+    /// Returns the slices for which each host currently serves new flows, whether its kernel accepts them directly or
+    /// relayed from another host.
     pub fn serves(&self) -> Vec<Mask> {
         let open = |host: &&Host| host.kernel.is_open(host.clock.read(self.now));
         let mut serves: Vec<Mask> = (0..self.hosts.len()).map(|h| self.accepts(h)).collect();
@@ -561,7 +565,7 @@ impl World {
         serves
     }
 
-    /// Returns the hosts that make `host` serve a slice now.
+    /// Returns the hosts whose kernel state currently causes `host` to serve a slice.
     pub fn deciders(&self, slice: u32, host: usize) -> Vec<usize> {
         if self.accepts(host).contains(slice) {
             return vec![host];
@@ -578,7 +582,7 @@ impl World {
         self.hosts.iter().enumerate().filter(|(_, other)| sends(other)).map(|(i, _)| i).collect()
     }
 
-    /// Returns the slices that the kernel of a host accepts by itself now.
+    /// Returns the slices that a host's kernel currently accepts directly.
     pub fn accepts(&self, host: usize) -> Mask {
         let h = &self.hosts[host];
         h.kernel.accepts(h.clock.read(self.now))

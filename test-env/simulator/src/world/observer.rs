@@ -1,4 +1,4 @@
-//! Observers of a world, which report broken promises.
+//! Observers, which watch a simulated world and report invariant violations.
 
 use std::fmt;
 
@@ -9,12 +9,12 @@ use super::World;
 use crate::clock::{At, MS};
 use crate::mask::Mask;
 
-/// Broken promise.
+/// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// Time of the violation.
     pub at: At,
-    /// Name of the promise.
+    /// Name of the violated invariant.
     pub property: &'static str,
     /// Description of the violation.
     pub text: String,
@@ -26,29 +26,29 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Change that an observer may have to check.
+/// A change that an observer may need to check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moved {
     /// No change.
     Nothing,
     /// A change in the kernel of this host.
     Kernel(usize),
-    /// Only the time.
+    /// Only time has passed.
     Time,
 }
 
-/// Double ownership that a partition excused.
+/// Statistics on split brain that was tolerated because of a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Excused {
-    /// Number of times.
+    /// Number of occurrences.
     pub times: u64,
     /// Total duration.
     pub lasted: At,
 }
 
-/// Observer of a world: it is told of events, and checks the world afterwards.
+/// An observer that is notified of events and checks the world after them.
 pub trait Observer {
-    /// Whether the observer wants to check although nothing has moved.
+    /// Returns whether the observer needs to run a check even though nothing has changed.
     fn is_due(&self) -> bool {
         false
     }
@@ -58,27 +58,28 @@ pub trait Observer {
         Ok(())
     }
 
-    /// A fault or an operator's action is about to begin or end.
+    /// Called just before a fault or operator action starts or ends.
     fn stirs(&mut self, _world: &World) {}
 
-    /// Everything heals. Returns whether the cost of one host's fault, or of an operator's work, was checked until now.
+    /// Called when all faults heal. Returns whether the impact of a single faulty host or of operator actions was being
+    /// checked.
     fn heals(&mut self) -> bool {
         false
     }
 
-    /// The agent of a host ends, or another one begins without continuing its incarnation.
+    /// Called when a host's agent exits, or when a new agent starts without resuming its incarnation.
     fn ends(&mut self, _host: usize) {}
 
-    /// An agent has decided something.
+    /// Called when an agent has made a decision.
     fn decided(&mut self, _host: usize, _decision: &Decision, _now: At) {}
 
-    /// A host is about to publish a report.
+    /// Called just before a host publishes a report.
     fn published(&mut self, _world: &World, _host: usize, _report: &Report) {}
 
-    /// A host has closed on connections of these slices.
+    /// Called when a host has stopped accepting traffic while it still had connections in these slices.
     fn closed(&mut self, _host: usize, _cut: &Mask, _now: At) {}
 
-    /// Returns the double ownership that a partition excused so far.
+    /// Returns statistics on the split brain that has been tolerated so far because of a partition.
     fn excused(&self) -> Excused {
         Excused::default()
     }

@@ -1,4 +1,5 @@
-//! Machines outside the cluster: another cluster on the same wire, and one that has the shared address.
+//! Simulates machines outside the cluster: a foreign cluster on the same segment, and a machine that already has the
+//! VIP.
 
 use std::rc::Rc;
 
@@ -15,7 +16,8 @@ use crate::files::{self, SECRET};
 use crate::network::{Content, Datagram};
 
 impl World {
-    /// Starts the agent of another cluster. Its incarnation is later than any of ours, so a host that believed it would give way.
+    /// Starts a foreign cluster's agent. Its incarnation is later than any of ours, so a host that trusted its reports
+    /// would yield to it.
     pub(super) fn stranger_starts(&mut self, named: usize, has_secret: bool) {
         let (file, now) = (files::copy(&self.config, named), Time(self.now));
         let frames =
@@ -26,7 +28,8 @@ impl World {
         self.stranger = Some((Agent::new(now, node, definitions, frames, [8; 8]), named));
     }
 
-    /// Lets the stranger send what is due, and tells joining hosts whether a machine answers for the address.
+    /// Lets the foreign agent send any messages that are due, and notifies joining hosts of whether another machine
+    /// responds for the VIP.
     pub(super) fn outsiders(&mut self) {
         (0..self.hosts.len()).for_each(|host| self.ask_for_address(host));
         let (now, mut frames) = (Time(self.now), Vec::new());
@@ -56,10 +59,11 @@ impl World {
         }
     }
 
-    /// Tells a joining host whether a foreign owner answers for the address.
+    /// Notifies a joining host of whether a foreign owner responds for the VIP.
     pub(super) fn ask_for_address(&mut self, host: usize) {
         let joins = self.hosts[host].node.as_ref().is_some_and(|agent| agent.state() == HostState::Joining);
-        // So does the kernel that accepts the asker's slice. Only hosts that may differ in their files need that.
+        // The kernel that accepts the joining host's slice responds as well. This only matters if the hosts' files may
+        // differ.
         let slice =
             (self.config.services.len() as u32 - 1) * self.config.slices + host as u32 % self.config.slices;
         let accepts = |other: usize| other != host && self.accepts(other).contains(slice);

@@ -1,4 +1,4 @@
-//! Delivery probes: which of them arrive, and the reports about that to the agents.
+//! Simulates which delivery probes arrive, and reports the results to the agents.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use crate::clock::{At, MS, nanos};
 use crate::config::slowest;
 use crate::name::name;
 
-/// Interval of probes, and of reading those that have come.
+/// Interval at which probes are sent and received probes are read.
 const EVERY: At = 100 * MS;
 
-/// Time of each other host's last probe, by IP version, or of its first report.
+/// Time of the last probe from each other host per IP version, or of that host's first report.
 pub(super) type Seen = Vec<PerVersion<At>>;
 
 impl World {
-    /// Returns the time without any probe after which a host reports that none arrive.
+    /// Returns how long a host must receive no probes before it reports a delivery failure.
     pub fn blind_after(&self) -> At {
         slowest(self.config.timing.lease.max(Duration::from_millis(800)))
     }
@@ -59,7 +59,7 @@ impl World {
     fn sight(&self, host: usize) -> Sight {
         let h = &self.hosts[host];
         let is_missed = |at: At| self.now - at >= self.blind_after();
-        // A host that its router does not answer, though it answers others, counts all probes as dropped here.
+        // If the router replies to other hosts but not to this one, this host reports all probes as dropped locally.
         if h.node.as_ref().is_some_and(|agent| agent.reachability.is_cut_off(h.clock.read(self.now), false)) {
             let others = (0..self.hosts.len()).filter(|other| *other != host);
             let unseen = others.map(|other| (name(other), PerVersion { v4: true, v6: true })).collect();
@@ -72,7 +72,7 @@ impl World {
                 unseen.insert(name(other), missed);
             }
         }
-        // If only two hosts are left and one misses the other's probes, both look for clients' frames.
+        // If only two hosts are left and one misses the other's probes, both watch for client frames.
         let hears = |other: &usize| h.node.as_ref().is_some_and(|node| node.hears(&name(*other)));
         let alone = || (0..self.hosts.len()).filter(hears).count() == 1;
         let in_doubt = !unseen.is_empty() || h.node.as_ref().is_some_and(|node| node.is_missed());
@@ -84,13 +84,15 @@ impl World {
         Sight { unseen, arrival }
     }
 
-    /// Whether a host is held out: it reports that it is blind, or has not been free of trouble for long enough.
+    /// Returns whether a host is held down, because it reports a delivery failure or has not been free of faults for
+    /// long enough.
     pub fn is_held_out(&self, host: usize) -> bool {
         self.hosts[host].node.as_ref().is_some_and(|node| node.as_member().blind || !node.is_sound())
     }
 }
 
-/// Returns the longest time after the healing for which a host may be held out after repeated blindness or trouble.
+/// Returns the maximum time after recovery for which a host may be held down following repeated delivery failures or
+/// other faults.
 pub fn held_out_max() -> At {
     nanos(onemac_core::health::MAX_PAUSE + Duration::from_secs(10))
 }

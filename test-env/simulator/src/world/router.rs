@@ -1,4 +1,5 @@
-//! The router, or the neighbours on a network without one: it replies to probes, and clients' frames come through it.
+//! Simulates the router, or the neighbours on a network without one. The router replies to probes and forwards client
+//! frames.
 
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -18,25 +19,26 @@ const ADDRESS: [u8; 4] = [10, 0, 255, 1];
 const MAC: [u8; 6] = [2, 0, 0, 0, 255, 1];
 /// MAC address of the other clients on a network without a router.
 const OTHER_MAC: [u8; 6] = [2, 0, 0, 0, 255, 2];
-/// Rate limit of [`Router::RateLimited`]: one reply a second, and bursts of five.
+/// Rate limit of [`Router::RateLimited`]: one reply per second, with bursts of five.
 const LIMIT: (At, u64) = (1000 * MS, 5);
 
 /// State of the machine that hosts probe.
 #[derive(Debug, Default)]
 pub struct RouterState {
-    /// Number of faults because of which it is down.
+    /// Number of active faults that keep it down.
     pub down: u32,
     /// When its token bucket will be full again.
     full_at: At,
 }
 
 impl World {
-    /// Whether clients' frames reach the hosts' network. On a flat network other clients remain when one neighbour is unplugged.
+    /// Returns whether client frames reach the hosts' network. On a flat network, other clients remain when one
+    /// neighbour is unplugged.
     pub fn has_clients(&self) -> bool {
         self.config.frames_every_ms > 0 && (self.router.down == 0 || self.config.router == Router::None)
     }
 
-    /// Lets a frame of a client reach every host that can be reached.
+    /// Delivers a client frame to every reachable host.
     pub(super) fn client(&mut self) {
         self.at(self.now + self.config.frames_every_ms * MS, Event::Client);
         if !self.has_clients() {
@@ -60,7 +62,7 @@ impl World {
         }
     }
 
-    /// Tells an agent its targets, and passes the results of its probes on to its peers.
+    /// Sets an agent's probe targets and passes its probe results on to its peers.
     pub(super) fn update_targets(&mut self, host: usize) {
         let h = &mut self.hosts[host];
         let Some(agent) = h.node.as_mut().filter(|_| h.paused_until <= self.now) else { return };
@@ -111,7 +113,7 @@ impl World {
         self.router.down == 0 && has_token
     }
 
-    /// Lets a reply arrive. A paused agent finds it in its socket before it counts any probe as lost.
+    /// Delivers a probe reply. A paused agent finds it in its socket before it counts any probe as lost.
     pub(super) fn reply(&mut self, host: usize, agent: u64) {
         let h = &mut self.hosts[host];
         let is_received = h.agent == agent && h.deaf == 0 && h.off_the_wire == 0 && !h.unplugged;

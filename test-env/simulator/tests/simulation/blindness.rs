@@ -1,4 +1,4 @@
-//! Blind hosts, as concluded from all reports about delivery probes.
+//! Tests for detecting hosts that receive no VIP traffic, based on all hosts' delivery probe results.
 
 use onemac_core::node::{Input, Partition};
 use onemac_core::sight::{Arrival, PerVersion, Sight};
@@ -7,7 +7,7 @@ use onemac_sim::name::name;
 use onemac_sim::stories::{config, owned, passes, status, whole};
 use onemac_sim::world::World;
 
-/// Returns the report of a host that misses the IPv4 probes of these hosts.
+/// Returns the probe results of a host that misses the IPv4 probes from these hosts.
 fn misses(hosts: &[usize], arrival: Arrival) -> Sight {
     let unseen = hosts.iter().map(|host| (name(*host), PerVersion { v4: true, v6: false }));
     Sight { unseen: unseen.collect(), arrival }
@@ -23,27 +23,27 @@ fn see(sights: &[Sight]) -> World {
 }
 
 #[test]
-fn a_host_is_blind_if_another_one_sees_what_it_does_not() {
+fn delivery_failure_requires_a_peer_that_receives_probes() {
     use Arrival::{Clients, Dropped, Filtered, Nothing, Unknown};
     let sees = Sight::default;
     let of_three = |arrival| vec![misses(&[1, 2], arrival), sees(), sees()];
     let one_misses_all = misses(&[0], Unknown);
     for (sights, serve) in [
-        // Of three hosts the first misses both others.
+        // The first of three hosts misses the probes from both others.
         (of_three(Unknown), &[false, true, true][..]),
         (of_three(Dropped), &[false, true, true]),
         (of_three(Filtered), &[true, true, true]),
         (of_three(Clients), &[true, true, true]),
-        // One host's probes are lost on the way.
+        // One host's probes are lost in transit.
         (vec![sees(), one_misses_all.clone(), one_misses_all], &[true, true, true]),
         // No host receives any probe.
         (
             vec![misses(&[1, 2], Unknown), misses(&[0, 2], Unknown), misses(&[0, 1], Unknown)],
             &[true, true, true],
         ),
-        // Two of three receive none: the third serves.
+        // Two of three hosts receive no probes, so the third one serves.
         (vec![misses(&[1, 2], Unknown), misses(&[0, 2], Unknown), sees()], &[false, false, true]),
-        // Of two hosts, clients' frames decide.
+        // With two hosts, client frames break the tie.
         (vec![misses(&[1], Nothing), Sight { arrival: Clients, ..sees() }], &[false, true]),
         (vec![misses(&[1], Clients), Sight { arrival: Clients, ..sees() }], &[true, true]),
         (vec![misses(&[1], Nothing), Sight { arrival: Nothing, ..sees() }], &[true, true]),
@@ -57,14 +57,14 @@ fn a_host_is_blind_if_another_one_sees_what_it_does_not() {
 }
 
 #[test]
-fn a_host_that_sees_again_takes_its_share_back_after_a_while() {
+fn host_regains_its_share_after_delivery_recovers() {
     let blind = misses(&[1, 2], Arrival::Unknown);
     let mut world = see(&[blind.clone(), Sight::default(), Sight::default()]);
     assert!(status(&world, 1).hosts[0].report.blind);
     for (sight, ms, serves) in [
         (Sight::default(), 1500, false),
         (Sight::default(), 6000, true),
-        // A moment without probes has no effect.
+        // A brief gap in the probes has no effect.
         (blind, 100, true),
         (Sight::default(), 1000, true),
     ] {

@@ -1,4 +1,4 @@
-//! Stories of owners that die while others have connections of their slices.
+//! Scenarios in which an owner fails while other hosts still have connections in its slices.
 
 use onemac_core::node::{Input, Mutation, Partition};
 use onemac_sim::config::Config;
@@ -8,7 +8,7 @@ use onemac_sim::run::answering_bound;
 use onemac_sim::stories::{at, config, cut, node, passes, violations, whole};
 use onemac_sim::world::{Violation, World};
 
-/// Returns a cluster whose connections stay until their host dies.
+/// Returns a cluster whose connections stay open until their host fails.
 fn faithful(hosts: usize) -> Config {
     Config { connections_end: 0, ..config(hosts, Partition::Serve) }
 }
@@ -21,7 +21,7 @@ fn resets(violations: &[Violation]) -> usize {
     violations.iter().filter(|v| v.property == "no living connection is reset").count()
 }
 
-/// Returns the slices whose present owners reset the connections that lived on `dead`.
+/// Returns the slices whose current owners reset the connections that were on host `dead`.
 fn answered(world: &World, dead: usize) -> Mask {
     let mut all = Mask::default();
     for host in world.hosts.iter().filter(|h| h.node.is_some()) {
@@ -32,8 +32,8 @@ fn answered(world: &World, dead: usize) -> Mask {
     all
 }
 
-/// Returns a world in which a host serves no new connections but keeps its old ones, and an owner of its slices has died; and the
-/// slices with connections on the dead host.
+/// Returns a world in which one host is drained but keeps its connections, and a host that took over its slices has
+/// failed. Also returns the slices that had connections on the failed host.
 fn after_a_death(seed: u64, drained: usize, dies: usize) -> (World, Mask) {
     let config = Config { seed, ..faithful(4) };
     let mut world = whole(&config);
@@ -46,13 +46,13 @@ fn after_a_death(seed: u64, drained: usize, dies: usize) -> (World, Mask) {
 }
 
 #[test]
-fn an_owner_is_heir_while_others_have_connections_of_a_dead_hosts_slices() {
+fn successor_state_lasts_while_peers_have_connections() {
     let mut heirs = 0;
     for seed in 0..20 {
         let (mut world, lived) = after_a_death(seed, 1, 2);
         assert_eq!(world.unanswered(answering_bound(&world.config)), vec![]);
         assert_eq!(lived.minus(&answered(&world, 2)), Mask::default(), "seed {seed}");
-        // Each heir is silent for the sake of a host with connections: mostly the one that was drained.
+        // A successor only withholds resets because another host has connections, usually the drained one.
         for (i, host) in world.hosts.iter().enumerate() {
             let others = world.hosts.iter().enumerate().filter(|&(o, h)| o != i && h.node.is_some());
             let elsewhere = others.fold(Mask::default(), |all, (_, h)| all.or(&h.kernel.alive));
@@ -75,10 +75,10 @@ fn owner(world: &World) -> usize {
     (0..world.hosts.len()).find(|&h| world.accepts(h).contains(0)).expect("somebody owns it")
 }
 
-/// Two hosts have connections of the dead host's slice, and then one of them dies too: nothing else changes for the
-/// heir.
+/// Two hosts have connections in the failed host's slice, and then one of them fails too. Nothing else changes for the
+/// successor.
 #[test]
-fn what_a_host_has_listed_dies_with_it() {
+fn connection_list_is_dropped_when_its_host_fails() {
     let config = Config { slices: 1, ..faithful(4) };
     let mut world = whole(&config);
     (0..4).for_each(|host| world.feed(host, Input::Weight(1)));
@@ -102,10 +102,11 @@ fn what_a_host_has_listed_dies_with_it() {
     assert_eq!(answered(&world, drained[1]), Mask::default());
 }
 
-/// A list requested before a slice was given up is no answer after it has returned: ns0 is heir of slices of which ns1 has
-/// connections, gives them back to ns1 and gets them again. Every datagram comes twice, some seconds late.
+/// A connection list that was requested before a slice was released is not valid after the slice has come back. Host
+/// ns0 inherits slices in which ns1 has connections, returns them to ns1, and then gets them again. Every datagram is
+/// duplicated, and the copy may arrive seconds later.
 #[test]
-fn a_list_from_before_a_slice_was_given_up_is_none() {
+fn ignores_list_requested_before_slice_was_released() {
     let plan = [
         command(3000, 1, AdminCommand::Drain),
         at(3900, Fault::Weather { loss: 0, doubles: 1000, slow_ms: 8 }),
@@ -119,10 +120,11 @@ fn a_list_from_before_a_slice_was_given_up_is_none() {
     assert!(resets(&broken(Some(Mutation::StaleLists))) > 0);
 }
 
-/// ns0 is heir of slices of which ns1 has connections. ns1 is to have them again, but its kernel refuses, so ns0 gives them up
-/// after its patience; its kernel is slow, which leaves time for a request about them.
+/// Host ns0 inherits slices in which ns1 has connections. They should go back to ns1, but its kernel rejects the
+/// change, so ns0 releases them after a timeout. The kernel of ns0 is slow, which leaves time to send a request about
+/// them.
 #[test]
-fn what_is_about_to_be_given_up_is_not_asked_for() {
+fn does_not_request_lists_for_slices_being_released() {
     let plan = [
         command(3000, 1, AdminCommand::Drain),
         at(4000, Fault::Kill { host: 2 }),
@@ -135,9 +137,9 @@ fn what_is_about_to_be_given_up_is_not_asked_for() {
     assert_eq!(violations(200, None, &plan, &Config { trouble_ms: 10_000, ..faithful(3) }), []);
 }
 
-/// A new agent continues the incarnation of the last one, and does not know that one's requests.
+/// A new agent resumes its predecessor's incarnation, but does not know about its requests.
 #[test]
-fn what_an_earlier_agent_of_the_same_life_has_asked_is_not_answered_to_the_next() {
+fn restarted_agent_ignores_replies_to_earlier_requests() {
     let plan = [
         command(3500, 3, AdminCommand::Drain),
         command(4500, 1, AdminCommand::Drain),
@@ -153,10 +155,10 @@ fn what_an_earlier_agent_of_the_same_life_has_asked_is_not_answered_to_the_next(
     assert_eq!(violations(400, None, &plan, &config), []);
 }
 
-/// ns1 has connections alone, and dies when the others change to another definition: it is in no view of theirs when they
-/// notice. The agent of ns0 dies right after that.
+/// Host ns1 has only connections left, and fails while the others switch to a new configuration. It is therefore in
+/// none of their views when they notice. The agent of ns0 crashes immediately afterwards.
 #[test]
-fn a_death_outside_the_view_is_known_to_the_next_agent() {
+fn restarted_agent_remembers_failure_outside_the_view() {
     let mut plan = vec![
         command(3000, 3, AdminCommand::Drain),
         command(4500, 1, AdminCommand::Drain),
@@ -170,10 +172,10 @@ fn a_death_outside_the_view_is_known_to_the_next_agent() {
     assert_eq!(violations(200, None, &plan, &config), []);
 }
 
-/// ns0 receives nothing more from the owner that dies: its own lease runs out at the same time, and its next incarnation receives
-/// no news of a dead host.
+/// Host ns0 receives nothing further from the failed owner. Its own lease expires at the same time, and its next
+/// incarnation is never notified of the failure.
 #[test]
-fn a_new_incarnation_remembers_whom_it_has_not_heard_since() {
+fn new_incarnation_remembers_silent_hosts() {
     for seed in 0..20 {
         let mut world = whole(&Config { seed, ..faithful(3) });
         world.feed(1, Input::Drain { service: None });
@@ -186,9 +188,9 @@ fn a_new_incarnation_remembers_whom_it_has_not_heard_since() {
     }
 }
 
-/// A list that was made by other ports is invalid.
+/// A connection list that was built for different ports is invalid.
 #[test]
-fn a_list_does_not_outlive_the_definition_that_it_was_made_by() {
+fn config_change_invalidates_connection_lists() {
     let (mut world, _) = after_a_death(1, 1, 2);
     let rounds = |world: &World| [0, 3].map(|host| node(world, host).list_round());
     let before = rounds(&world);
@@ -199,7 +201,7 @@ fn a_list_does_not_outlive_the_definition_that_it_was_made_by() {
 }
 
 #[test]
-fn the_dead_are_forgotten_in_time() {
+fn orphaned_slices_eventually_expire() {
     let (mut world, _) = after_a_death(1, 1, 2);
     let remembers =
         |world: &World| !node(world, 0).saved_checkpoint().expect("it serves").orphaned.is_empty();
@@ -208,9 +210,10 @@ fn the_dead_are_forgotten_in_time() {
     assert!(!remembers(&world));
 }
 
-/// No host hears ns2 for most of an expiry, and then all but ns4 do: ns4 takes it for dead, and its connections live.
+/// No host hears ns2 for most of the expiry period, and then all except ns4 hear it again. Host ns4 considers it down
+/// although its connections are still alive.
 #[test]
-fn who_alone_takes_a_host_for_dead_resets_none_of_its_connections() {
+fn one_sided_failure_detection_resets_no_connections() {
     let plan = [
         command(3000, 2, AdminCommand::Drain),
         at(4500, Fault::Kill { host: 0 }),
