@@ -1,4 +1,4 @@
-//! The status for operators: the core's state, with advice.
+//! Builds the status shown to operators from the core's state, and adds advice.
 
 mod problems;
 
@@ -47,7 +47,7 @@ pub struct Snapshot<'a> {
     pub house: &'a Housekeeping,
     pub probes: &'a Probes,
     pub path: &'a PathState,
-    /// State of the XDP program, which drops packets before the rules.
+    /// State of the XDP program, which drops packets before they reach the rules.
     pub xdp: xdp::Told,
 }
 
@@ -58,10 +58,10 @@ fn claimants(claims: &BTreeMap<&str, Claims>, service: &str, slice: u32) -> Vec<
 }
 
 impl Snapshot<'_> {
-    /// Returns the counts of the driver and of other parts.
+    /// Collects the counters from the driver and the other components.
     fn counters(&self) -> Counters {
         let deliveries = &self.house.observers.deliveries;
-        // The checks of services that a reload has removed are left out.
+        // Omit the checks of services that a reload has removed.
         let mut checks = self.house.counts.counted.checks.clone();
         checks.retain(|service, _| self.context.definition.service(service).is_some());
         Counters {
@@ -143,7 +143,7 @@ impl Snapshot<'_> {
 
     fn host(&self, h: &HostStatus, speaks: Option<&PeerSecrets>) -> Host {
         let state = self.state_of(h);
-        // Slices that a dead host claimed last belong to others by now.
+        // Ignore a failed host's last claims, because other hosts have taken over those slices.
         let living = Some(&h.report).filter(|_| h.alive);
         let count =
             |service: &String| living.and_then(|report| report.claims.get(service)).map_or(0, SliceSet::len);
@@ -208,7 +208,7 @@ impl Snapshot<'_> {
         services.into_iter().map(|s| (s.clone(), self.standing(h, &s))).collect()
     }
 
-    /// Returns the last error of a host's check of a service, if the service is unhealthy there.
+    /// Returns the latest health check error for a service on a host, if the service is unhealthy there.
     fn health_reason(&self, h: &HostStatus, service: &str) -> Option<String> {
         match h.name == self.context.host.name {
             true => self.agent.healths.why(service),
@@ -216,12 +216,12 @@ impl Snapshot<'_> {
         }
     }
 
-    /// Returns whether a host may serve a service, and why not.
+    /// Returns whether a host may serve a service and, if not, why.
     fn standing(&self, h: &HostStatus, service: &str) -> Standing {
         use Ineligible::{
             Absent, Blind, Companion, Drained, Ill, NoWeight, NotListed, NotServing, Off, Standby,
         };
-        // An incarnation that has just begun has no view yet.
+        // A newly started incarnation has no view yet.
         let serves = h.report.state.serves();
         let ineligible = h.ineligible.get(service).or((!serves).then_some(&NotServing));
         let reason = self.health_reason(h, service);
@@ -258,7 +258,7 @@ impl Snapshot<'_> {
         Standing { eligible, healthy: reason.is_none(), why, moving }
     }
 
-    /// Returns the slices that have moved on, with their remaining connections.
+    /// Returns the slices that have been handed over, with their remaining connections.
     fn moving(&self) -> Vec<Moving> {
         let drain = self.context.definition.timing.drain_timeout;
         let moving = self.agent.moving().iter();
@@ -279,7 +279,7 @@ impl Snapshot<'_> {
             .collect()
     }
 
-    /// Returns the line that `systemctl status` shows.
+    /// Returns the status line shown by `systemctl status`.
     pub fn line(&self) -> String {
         let status = self.agent.status(self.now);
         let alive = status.hosts.iter().filter(|h| h.alive).count();
@@ -289,7 +289,7 @@ impl Snapshot<'_> {
         format!("{state}, {owned} of {slices} slices, {alive} of {} hosts up", status.hosts.len())
     }
 
-    /// Returns the output of `onemac owner`; an error if there is no such service.
+    /// Returns the output of `onemac owner`, or an error if the service does not exist.
     pub fn owner(&self, client: IpAddr, port: Option<u16>, service: Option<String>) -> Result<Owner, String> {
         let first = || setup::services(&self.context.definition).into_iter().next().unwrap_or_default();
         let service = service.unwrap_or_else(first);
@@ -328,7 +328,7 @@ fn names(ids: &[SecretId]) -> Vec<String> {
     ids.iter().map(ToString::to_string).collect()
 }
 
-/// Returns the first four bytes of a definition's name: enough to compare on the phone.
+/// Formats the first four bytes of a configuration ID, which is short enough to compare over the phone.
 fn short(id: DefinitionId) -> String {
     id.0[..4].iter().map(|b| format!("{b:02x}")).collect()
 }

@@ -1,5 +1,6 @@
-//! Faults of the machine that block clients silently: a shared address on another device of this host, and a firewall here that
-//! loses all clients of a service, or their answers. Checked once a minute, and when another program has changed its rules.
+//! Detects local faults that silently block clients: a VIP configured on another interface of this host, or a local
+//! firewall that drops all of a service's requests or replies. The checks run once a minute and whenever another
+//! process changes its firewall rules.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,21 +18,21 @@ use crate::observe::conditions::LocalFault;
 use crate::observe::conditions::codes::network::GOSSIP_ADDRESS_MISSING;
 
 const INTERVAL: Duration = Duration::from_secs(60);
-/// Time before the first check, in which the other hosts start too.
+/// Delay before the first check, which gives the other hosts time to start.
 const FIRST: Duration = Duration::from_secs(15);
-/// Least time between two checks: some programs change their rules all the time.
+/// Minimum interval between checks, because some programs change their rules constantly.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Keys of the warnings about the surroundings.
+/// Keys of the warnings raised by these checks.
 const TAKEN: &str = "shared address taken";
 const FIREWALL: &str = "firewall";
 const DEVICE_MODES: &str = "device modes";
 
 pub struct Surroundings {
     due: Time,
-    /// Time of the last check; that of the start before the first one.
+    /// Time of the last check, or the start time if none has run yet.
     last: Time,
-    /// Whether a check is still under way.
+    /// Whether a check is still running.
     looks: Arc<AtomicBool>,
 }
 
@@ -40,7 +41,7 @@ impl Surroundings {
         Surroundings { due: now + FIRST, last: now, looks: Arc::default() }
     }
 
-    /// Starts a check if one is due; checks the gossip address each time. Never waits.
+    /// Checks the gossip address, and starts a full check if one is due. Never blocks.
     pub fn look(&mut self, now: Time, context: &Context, kernel: &Arc<Kernel>) {
         let address = context.host.gossip.ip();
         let missing = ensure_has(address).is_err().then_some(LocalFault::GossipAddressMissing { address });
@@ -63,7 +64,7 @@ impl Surroundings {
                     what,
                     "remove the VIP from that interface, because it draws clients away from the cluster",
                 ),
-                // The device may be down, which has a warning of its own.
+                // The interface may be down, which is reported by a separate warning.
                 Err(error) => tracing::debug!("{error}"),
             }
             let service = kernel.service_device().await;

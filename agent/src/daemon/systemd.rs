@@ -1,6 +1,7 @@
-//! Notifications to systemd: ready, the watchdog's beat, the status line. The agent never waits for systemd.
+//! Sends readiness, watchdog and status notifications to systemd without ever blocking the agent.
 //!
-//! The messages are those of the crate `sd_notify`; its own sending would wait for a busy systemd.
+//! The message types come from the `sd_notify` crate. Its send functions are not used because they block while systemd
+//! is busy.
 
 use std::env;
 use std::ffi::OsString;
@@ -13,41 +14,41 @@ use std::time::Duration;
 use onemac_core::time::Time;
 use sd_notify::NotifyState;
 
-/// Least time between two changes of the line in `systemctl status`.
+/// Minimum interval between updates of the line in `systemctl status`.
 const LINE: Duration = Duration::from_secs(1);
-/// Time after which a message that found no room is sent again.
+/// Delay before retrying a message that could not be sent because the socket was full.
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// Longest `drain_timeout` for which the unit's own `TimeoutStopSec` is enough, so that the agent does not ask for more time.
+/// Longest `drain_timeout` that the unit's `TimeoutStopSec` covers without the agent requesting an extension.
 const USUAL: Duration = Duration::from_secs(600);
-/// Extension requested from systemd for a longer one, three times as often.
+/// Timeout extension requested from systemd for longer drains. The request is repeated every third of this period.
 const MORE: Duration = Duration::from_secs(60);
-/// Time after which the agent stops asking: a reboot is forced after 30 minutes (`JobTimeoutSec` of reboot.target), and other
-/// servers have to end by then too.
+/// Time after which the agent stops requesting extensions. A reboot is forced after 30 minutes (`JobTimeoutSec` of
+/// reboot.target), and other services also need time to stop before then.
 const LEAVE_MAX: Duration = Duration::from_secs(25 * 60);
 
-/// Socket of systemd, and messages that are still due.
+/// The systemd notification socket and the pending notifications.
 #[derive(Default)]
 pub struct Systemd {
-    /// Socket and address; none where systemd has not started the agent.
+    /// Socket and destination address, or `None` if the agent was not started by systemd.
     to: Option<(UnixDatagram, SocketAddr)>,
-    /// Interval of beats: a third of the time after which the watchdog would end the agent.
+    /// Interval between watchdog pings, which is a third of the watchdog timeout.
     beat: Option<Duration>,
-    /// Time of the next beat.
+    /// Time of the next watchdog ping.
     beat_due: Time,
-    /// Time of the next check whether a message is due.
+    /// When to next check for pending notifications.
     due: Time,
     ready: bool,
     stopping: bool,
-    /// Time at which the agent was told to end.
+    /// Time at which the agent was told to stop.
     told_to_end: Option<Time>,
-    /// Time of the next request for more time; none where the unit's own is enough.
+    /// When to next request a timeout extension, or `None` if the unit's own timeout is sufficient.
     more_due: Option<Time>,
     told: String,
 }
 
 impl Systemd {
-    /// Opens the socket; the first message will be that the agent is ready.
+    /// Opens the socket. The first notification will report that the agent is ready.
     pub fn open(now: Time) -> Self {
         let to = env::var_os("NOTIFY_SOCKET").and_then(|name| match way(&name) {
             Ok(to) => Some(to),
@@ -60,23 +61,24 @@ impl Systemd {
         Systemd { to, beat, beat_due: now, due: now, ready: true, ..Systemd::default() }
     }
 
-    /// Returns the time at which [`speak`](Self::speak) is due; `None`: never.
+    /// Returns when [`speak`](Self::speak) should next be called, or `None` if it never needs to be.
     pub fn due(&self) -> Option<Time> {
         self.to.as_ref().map(|_| self.due)
     }
 
-    /// Notes that the agent was told to end, and may wait this long for its connections.
+    /// Records that the agent was told to stop and may wait up to `drain_timeout` for its connections to close.
     pub fn stopping(&mut self, now: Time, drain_timeout: Duration) {
         (self.stopping, self.told_to_end, self.due) = (true, Some(now), now);
         self.more_due = (drain_timeout > USUAL).then_some(now);
     }
 
-    /// Whether systemd will soon kill the agent, which it has told to end and which still waits for connections.
+    /// Returns whether systemd is about to kill the agent because it is still draining connections long after being
+    /// told to stop.
     pub fn loses_patience(&self, now: Time) -> bool {
         self.to.is_some() && self.told_to_end.is_some_and(|since| now.since(since) >= LEAVE_MAX)
     }
 
-    /// Sends the messages that are due, if systemd has room for them. `line` is the status line.
+    /// Sends the notifications that are due, unless the socket is full. `line` is the status line.
     pub fn speak(&mut self, now: Time, line: String, leaves: bool) {
         let Some((socket, systemd)) = &self.to else { return };
         let beats = self.beat.is_some() && now >= self.beat_due;
@@ -124,7 +126,7 @@ fn way(name: &OsString) -> io::Result<(UnixDatagram, SocketAddr)> {
 mod tests {
     use super::*;
 
-    /// Returns the text that systemd receives after this time.
+    /// Returns the notification text that systemd receives at the given time.
     fn heard(systemd: &mut Systemd, at: &UnixDatagram, seconds: u64, leaves: bool) -> String {
         systemd.speak(Time::from_millis(seconds * 1000), String::new(), leaves);
         let mut text = [0; 100];
@@ -133,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_asks_for_time() {
+    fn extends_stop_timeout_while_draining() {
         let address = SocketAddr::from_abstract_name("onemac-test-leave").unwrap();
         let at = UnixDatagram::bind_addr(&address).unwrap();
         at.set_nonblocking(true).unwrap();

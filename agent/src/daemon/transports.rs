@@ -1,4 +1,4 @@
-//! The transports of this host's messages: the gossip socket, chitchat, and frames on the service wire.
+//! The transports for this host's messages: the gossip socket, chitchat, and raw frames on the service network.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,27 +20,28 @@ use crate::kernel::PathState;
 use crate::kernel::frame_watch::FrameWatch;
 use crate::observe::warnings::Warnings;
 
-/// Keys of the warnings about the second path for reports.
+/// Keys of the warnings about the layer 2 heartbeat path.
 const BEACON_WARNING: &str = "beacon";
 const SENDING_WARNING: &str = "beacon sending";
-/// Key of the warning that another cluster has our secret.
+/// Key of the warning that another cluster is using the same secret.
 const COPIED: &str = "secret copied";
-/// Time for which a failure to send on that path stays in the status: large reports may fail and small ones not.
+/// How long a send failure on the layer 2 path stays in the status. A successful send does not clear it, because large
+/// reports may fail while small ones succeed.
 const FAILURE_STANDS: Duration = Duration::from_secs(10);
-/// Least time between two attempts to open the second path.
+/// Minimum interval between attempts to open the layer 2 socket.
 const REOPEN: Duration = Duration::from_secs(1);
 
-/// All ways to other hosts.
+/// All transports to the other hosts.
 pub struct Transports {
     /// Socket for datagrams.
     pub socket: Arc<GossipSocket>,
-    /// chitchat, which spreads bodies.
+    /// The chitchat instance, which disseminates report bodies.
     pub anti_entropy: AntiEntropy,
-    /// Newest body that chitchat does not have yet, and time since which it is the newest.
+    /// The newest report body that has not been published to chitchat yet, and when it was produced.
     unspread: Option<(Time, Vec<u8>)>,
-    /// Socket for frames on the service wire.
+    /// Socket for frames on the service network.
     pub beacon: Beacon,
-    /// Watch for any frame of another machine.
+    /// Watches for any frame from another machine.
     pub frame_watch: FrameWatch,
     warnings: Warnings,
     beacon_due: Time,
@@ -63,13 +64,14 @@ impl Transports {
         self.socket.send_to_hosts(Some(host), Kind::PeerMessage, &message.encode());
     }
 
-    /// Returns the time at which the agent or the waiting frames are due.
+    /// Returns the earlier of the agent's next deadline and the time at which queued frames should be read.
     pub fn due(&self, now: Time, agent: &Agent) -> Time {
         self.beacon.due(now, agent.pause()).into_iter().fold(agent.next_deadline(), Time::min)
     }
 
-    /// Gives the agent the frames on the service wire; returns whether any was new. Forged frames and copies cause no step.
-    /// No pause follows a reading with one message for each of the `others` hosts, and nothing else.
+    /// Passes frames from the service network to the agent, and returns whether any were new. Forged and duplicate
+    /// frames do not trigger a step. The usual pause between reads is skipped if the batch contained exactly one
+    /// message for each of the `others` hosts and nothing else.
     pub fn receive_frames(&mut self, now: Time, agent: &mut Agent, others: usize) -> bool {
         let frames = self.beacon.read(now, agent.pause());
         let messages = agent.frames.read(now, &frames);
@@ -84,14 +86,14 @@ impl Transports {
         true
     }
 
-    /// Reports frames to the agent once a heartbeat, however many come.
+    /// Notifies the agent that frames are arriving, at most once per heartbeat.
     pub fn heard_frame(&mut self, now: Time, agent: &mut Agent) {
         if self.frame_watch.is_news(now) {
             agent.handle(now, Input::Frame);
         }
     }
 
-    /// Sends a report by datagrams and frames. Returns whether one of them has left.
+    /// Sends a report as datagrams and frames. Returns whether at least one was sent.
     pub fn send_report(&mut self, now: Time, outgoing: Outgoing, frames: &Frames, device: &str) -> bool {
         let Outgoing { messages, broadcast, unicast_to, anti_entropy } = outgoing;
         let mut left = broadcast && self.send_on_service_wire(&messages, frames, device);
@@ -104,25 +106,27 @@ impl Transports {
         left
     }
 
-    /// Gives chitchat the newest body once it has lasted. While hosts join, each of them has another one with every heartbeat.
+    /// Publishes the newest report body to chitchat once it has been stable for a while. While hosts are joining, each
+    /// host's body changes with every heartbeat.
     pub async fn spread(&mut self, now: Time) {
         if let Some((_, body)) = self.unspread.take_if(|(since, _)| now.since(*since) >= LASTING) {
             self.anti_entropy.publish(&body).await;
         }
     }
 
-    /// Sends messages that answer one host, or relay another one's to it.
+    /// Sends messages to a single host, either as a reply or relayed from another host.
     pub fn send_unicast(&self, Unicast { to, messages }: &Unicast) {
         for message in messages {
             self.socket.send_to_hosts(Some(to), Kind::Report, message);
         }
     }
 
-    /// Sends frames on the service wire; returns whether all left.
+    /// Sends frames on the service network. Returns whether all of them were sent.
     fn send_on_service_wire(&self, messages: &[Vec<u8>], frames: &Frames, device: &str) -> bool {
         let sent = messages.iter().try_for_each(|message| self.beacon.send(&frames.sign(message)));
         let Err(error) = sent else { return true };
-        // The device's queue is full for a moment; or the device is down or gone, which the kernel's side reports.
+        // Do not warn if the interface's queue is briefly full, or if the interface is down or missing, which the
+        // kernel layer already reports.
         if !matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::EAGAIN | libc::ENETDOWN | libc::ENXIO))
         {
             let what = format!("cannot send layer 2 heartbeats on {device}: {error}");
@@ -133,7 +137,7 @@ impl Transports {
         false
     }
 
-    /// Follows the service device: opens the second path anew if the device has changed.
+    /// Reopens the layer 2 socket if the service interface has changed.
     pub fn follow_device(&mut self, now: Time, path: &PathState) {
         let PathState { up, index, name, .. } = path;
         if !up || self.beacon.is_on(*index) || now < self.beacon_due {
@@ -146,7 +150,7 @@ impl Transports {
         self.warnings.set(BEACON_WARNING, what, advice);
     }
 
-    /// Updates the counts of refused datagrams. Call it about once a second.
+    /// Updates the counts of rejected datagrams. Should be called about once per second.
     pub fn count_refused(&mut self, now: Time, frames: &mut Frames) {
         if frames.is_copied() {
             let what = "another cluster on this segment uses the same secret; this host ignores its messages";
@@ -159,13 +163,13 @@ impl Transports {
     }
 }
 
-/// Time after which an unchanged body is worth spreading by chitchat.
+/// How long a report body must remain unchanged before it is published to chitchat.
 const LASTING: Duration = Duration::from_secs(10);
 
-/// Time without another one after which refused datagrams no longer matter.
+/// Quiet period after which rejected datagrams are no longer reported.
 const REFUSAL_STANDS: Duration = Duration::from_secs(60);
 
-/// Refused datagrams by kind: all so far, and all until the last quiet minute.
+/// Counts of rejected datagrams by kind: the running totals, and the totals as of the last quiet minute.
 #[derive(Debug, Default)]
 pub struct Refusals {
     all: [u64; 4],
@@ -182,7 +186,8 @@ impl Refusals {
         }
     }
 
-    /// Returns how many datagrams of late failed authentication, were replayed, came from unknown addresses, or were unreadable.
+    /// Returns how many recent datagrams failed authentication, were replayed, came from unknown addresses, or could
+    /// not be decoded.
     pub fn of_late(&self) -> [u64; 4] {
         std::array::from_fn(|kind| self.all[kind] - self.before[kind])
     }
@@ -193,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refused_datagrams_are_told_for_a_minute_after_the_last() {
+    fn rejected_datagrams_are_reported_for_one_minute() {
         let mut refusals = Refusals::default();
         let mut at = |s: u64, unknown| {
             refusals.count(Time::from_millis(s * 1000), [0, 0, unknown, 0]);

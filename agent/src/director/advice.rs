@@ -1,4 +1,4 @@
-//! Notes on less obvious effects of the definition of a service with real servers.
+//! Notes about non-obvious effects of the configuration of a service with real servers.
 
 use onemac_config::{Definition, Service};
 use onemac_core::sight::IpVersion;
@@ -6,7 +6,7 @@ use onemac_decisions::health::is_about_host;
 
 use super::pool;
 
-/// Notes on a definition, for the operator who has it checked.
+/// Returns notes about a configuration, shown to the operator when it is checked.
 pub fn notes(definition: &Definition) -> Vec<String> {
     definition.services.iter().flat_map(|service| of_service(definition, service)).collect()
 }
@@ -43,7 +43,7 @@ mod tests {
     use crate::director::example::definition;
 
     #[test]
-    fn addresses_that_nobody_serves_are_told() {
+    fn notes_vips_without_real_servers() {
         let web = |more: &str, servers: &str| {
             notes(&definition(&format!(
                 "ports: [80], {more} backends: {{ method: nat, servers: [{servers}] }}"
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_that_does_nothing_is_told() {
+    fn notes_ignored_health_check() {
         let backends = "backends: { method: nat, servers: [{ address: local }], check: { type: tcp } }";
         let with = |check: &str| notes(&definition(&format!("ports: [80], {check} {backends}")));
         assert_eq!(with(""), Vec::<String>::new());

@@ -1,4 +1,4 @@
-//! Tests of real servers in the name of a client, and their results.
+//! Probes real servers through the forwarding path, as a client would reach them, and evaluates the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -12,35 +12,36 @@ use super::forwards::Hosts;
 use super::handshake::{self, Question, Way};
 use super::pool::{Key, Server, check_of};
 
-/// Time from one test to the next, and minimum time to wait for answers.
+/// Interval between probes, and minimum time to wait for replies.
 pub const INTERVAL: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_millis(500);
-/// Maximum time to wait for answers, whatever the timeout of a check: one server that is off must not delay the test of
-/// the others.
+/// Maximum time to wait for replies, regardless of the health check's timeout, so that one server that is down does not
+/// delay probing the others.
 const PATIENCE_MAX: Duration = Duration::from_secs(3);
-/// Failures until a server is unhealthy, and successes until it is healthy, for services without a check.
+/// Number of failures before a server is unhealthy, and of successes before it is healthy again, for services without a
+/// health check.
 const FALL: u8 = 3;
 const RISE: u8 = 2;
 
-/// Test clients for servers that see their clients: addresses that are only ever a source, and that no machine has (RFC
-/// 7600, RFC 6666).
+/// Test client addresses for servers that see real client addresses. They are reserved addresses that are only used as
+/// a source and are not assigned to any machine (RFC 7600, RFC 6666).
 const CLIENT4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 const CLIENT6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 8);
 
-/// Whether a service's servers are tested in the name of a client: if it has TCP, and answers do not come back to the
-/// director anyway.
+/// Returns whether a service's servers get client probes. They do if the service uses TCP, unless replies are
+/// guaranteed to return to the director anyway.
 pub fn is_asked(service: &Service, backends: &Backends) -> bool {
     let tcp = !service.ports.is_empty() && service.protocols.contains(&Protocol::Tcp);
     tcp && !(backends.method == Method::Nat && backends.snat)
 }
 
-/// Rules by which a server counts as one whose clients get no answer.
+/// Returns the thresholds for deciding that a server is not responding to clients.
 pub fn rules(check: Option<&Check>) -> Rules {
     let (fall, rise) = check.map_or((FALL, RISE), |check| (check.fall, check.rise));
     Rules { interval: INTERVAL, fall, rise }
 }
 
-/// Reason to show for a server that does not answer.
+/// Returns the reason to display for a server that does not respond.
 pub fn why_ill(method: Method) -> &'static str {
     match method {
         Method::Direct => {
@@ -57,7 +58,7 @@ pub fn why_ill(method: Method) -> &'static str {
     }
 }
 
-/// Addresses of the test clients, which no machine has. Servers' answers to them end at this host.
+/// Returns the test client addresses. No machine has them, so servers' replies to them are consumed by this host.
 pub fn clients(definition: &Definition) -> BTreeSet<IpAddr> {
     let services =
         definition.services.iter().filter_map(|service| Some((service, service.backends.as_ref()?)));
@@ -66,13 +67,13 @@ pub fn clients(definition: &Definition) -> BTreeSet<IpAddr> {
     seen.flat_map(|(_, backends)| definition.vips.iter().map(|vip| client(backends, *vip))).collect()
 }
 
-/// The test client for a server, of the same IP version.
+/// Returns the test client address of the same IP version as `server`.
 fn client(backends: &Backends, server: IpAddr) -> IpAddr {
     let named = backends.test_client.filter(|client| client.is_ipv4() == server.is_ipv4());
     named.unwrap_or(if server.is_ipv4() { CLIENT4.into() } else { CLIENT6.into() })
 }
 
-/// The question for one server; `None` where there is nothing to ask, or its MAC address is not known.
+/// Builds the probe for one server. Returns `None` if there is nothing to probe or the server's MAC address is unknown.
 pub fn question(
     service: &Service,
     vips: &[IpAddr],
@@ -85,7 +86,7 @@ pub fn question(
     let port =
         service.port_to_try(check_of(service, (server.address, server.port)).and_then(|check| check.port))?;
     let vips = if service.vips.is_empty() { vips } else { &service.vips };
-    // A wrapped packet may be of the other IP version, but the answer must find this host.
+    // A tunnel could carry the other IP version, but the reply must be able to reach this host.
     let vip = vips.iter().find(|vip| vip.is_ipv4() == address.is_ipv4());
     let (at, way) = match backends.method {
         Method::Direct => {
@@ -100,7 +101,8 @@ pub fn question(
     Some(Question { key: server.key(service), server: address, at, way })
 }
 
-/// Sends all questions, each by the device with that index; returns for each server whether it has answered. Blocks until then.
+/// Sends all probes, each on the interface with the given index, and returns whether each server replied. Blocks until
+/// the results are known.
 pub fn ask(
     questions: BTreeMap<u32, Vec<Question>>,
     gateway: Option<MacAddr>,
@@ -111,7 +113,7 @@ pub fn ask(
             Ok(answered) => {
                 questions.into_iter().map(|q| (q.key.clone(), answered.contains(&q.key))).collect()
             }
-            // The error is this host's, and tells nothing about the servers.
+            // This is a local error, which says nothing about the servers.
             Err(error) => {
                 tracing::debug!("cannot probe real servers through the forwarding path: {error}");
                 Vec::new()
@@ -144,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn they_are_asked_where_somebody_listens() {
+    fn probes_a_listening_service_port() {
         let server = "method: nat, servers: [{ address: 10.0.0.1 }]";
         let port = |ports: &str, check: &str| asked_of(ports, &format!("{server}{check}"))[0].0.clone();
         assert_eq!(port("[20-21, 80]", ""), "10.0.0.1:21");
@@ -153,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn each_method_has_its_question() {
+    fn builds_probe_for_each_forwarding_method() {
         let told = |at: &str, way: &str| (at.to_owned(), way.to_owned());
         let servers = "servers: [{ address: 10.0.0.1 }, { address: local }, { address: \"2001:db8:1::1\" }]";
         assert_eq!(

@@ -1,6 +1,7 @@
-//! Connections and persistent clients whose real server is not that of their slot, because they began before servers or
-//! weights changed, or will not be when all servers are healthy. The other directors are told of them, so that they forward
-//! them to the right server when they take over their slices.
+//! Tracks pinned connections and persistent clients, whose real server differs from the one that their slot maps to.
+//! This happens if they started before the servers or weights changed, or if the mapping will change once all servers
+//! are healthy. They are reported to the other directors, so that a director that takes over their slices forwards them
+//! to the correct server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -11,48 +12,51 @@ use onemac_core::time::Time;
 use onemac_rules::{FORWARD_SLOTS, Forward, KeptClient, KeptConnection};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of connections in a message, of some 20 bytes each for IPv4.
+/// Maximum number of connections per message. An IPv4 connection takes about 20 bytes.
 const IN_MESSAGE: usize = 500;
-/// Maximum number of connections that are reported: a director that has more lacks a stable set of servers.
+/// Maximum number of connections to report. A director only has more than this if its set of servers is unstable.
 const MAX: usize = 50_000;
-/// Time between reports of a connection, after the first two, which go out at once since a datagram may be lost.
+/// Interval between repeated reports of a connection. The first two reports are sent without delay, in case a datagram
+/// is lost.
 const AGAIN: Duration = Duration::from_secs(60);
 const AT_ONCE: u8 = 2;
 
 /// An address and a port.
 type End = (IpAddr, u16);
 
-/// Such connections of one service, as one director reports them to the others.
+/// The pinned connections of one service, as reported by one director to the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Astray {
     pub service: String,
-    /// Client and port, shared address and port, number of the server. With the client's port 0 the entry is a client
-    /// that stays with the server.
+    /// Entries of client endpoint, VIP endpoint and server ID. An entry with client port 0 represents a persistent
+    /// client.
     pub connections: Vec<(End, End, u32)>,
 }
 
-/// Number of reports of each connection, and time of the last.
+/// How many times each connection has been reported, and when it was last reported.
 #[derive(Debug, Default)]
 pub struct Reported(BTreeMap<(String, KeptConnection), (u8, Time)>);
 
-/// The servers of new clients, by service.
+/// The slot tables that map new clients to servers, by service.
 pub struct Slots<'a> {
-    /// The seed of the kernel's hash for slices.
+    /// Seed of the kernel's slice hash.
     pub seed: u32,
     pub forwards: &'a [Forward],
-    /// The same when all servers are healthy, which may be between this director's death and a client's next packet.
+    /// The slot tables that will apply once all servers are healthy, which may happen between this director's failure
+    /// and a client's next packet.
     pub coming: &'a [Forward],
-    /// Services whose slots for IPv6 have changed recently. The whole address of their connections' clients is not known.
+    /// Services whose IPv6 slots have changed recently. This is needed because the full client address of their
+    /// connections is not known.
     pub changed: &'a BTreeSet<String>,
 }
 
 impl Slots<'_> {
-    /// Whether the present or the coming slots lead a client to another server than this one.
+    /// Returns whether the current or future slots map a client to a server other than `server`.
     fn lead_elsewhere(&self, service: &Service, (client, port): End, server: u32) -> bool {
         let port = Some(port).filter(|_| !service.ports.is_empty());
         self.of(service).any(|forward| {
             let slots = if client.is_ipv4() { &forward.slots4 } else { &forward.slots6 };
-            // The rules hash servers with another seed than slices.
+            // The rules use a different hash seed for selecting servers than for slices.
             let slot = forward.by.slice_of(client, port, FORWARD_SLOTS, !self.seed);
             let found = slots.get(slot as usize).and_then(|place| forward.servers.get(usize::from(*place)));
             found.is_some_and(|found| found.id != server)
@@ -63,7 +67,7 @@ impl Slots<'_> {
         self.forwards.iter().chain(self.coming).filter(|forward| forward.service == service.name)
     }
 
-    /// Whether the slots lead a connection of this service to another server than it has.
+    /// Returns whether the slots map a connection of this service to a server other than its current one.
     pub fn leads_astray(&self, service: &Service, kept: &KeptConnection) -> bool {
         if kept.client.0.is_ipv4() || !kept.at.0.is_unspecified() {
             return self.lead_elsewhere(service, kept.client, kept.server);
@@ -72,13 +76,13 @@ impl Slots<'_> {
         self.changed.contains(&service.name) || slots.next() != slots.next()
     }
 
-    /// The same of a client that stays with its server.
+    /// Returns whether the slots map a persistent client to a server other than its current one.
     pub fn leads_client_astray(&self, service: &Service, kept: &KeptClient) -> bool {
         self.lead_elsewhere(service, (kept.client, 0), kept.server)
     }
 }
 
-/// A persistent client in the form of a connection.
+/// Represents a persistent client as a connection.
 pub fn as_connection(kept: &KeptClient) -> KeptConnection {
     let none: IpAddr =
         if kept.client.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -86,7 +90,7 @@ pub fn as_connection(kept: &KeptClient) -> KeptConnection {
 }
 
 impl Reported {
-    /// Reports that are due now, of all connections that the slots lead to another server.
+    /// Returns the reports that are now due, given all connections that the slots map to a different server.
     pub fn messages(&mut self, now: Time, all: Vec<(String, KeptConnection)>) -> Vec<Astray> {
         let before = std::mem::take(&mut self.0);
         let mut due: BTreeMap<String, Vec<_>> = BTreeMap::new();
@@ -108,7 +112,8 @@ impl Reported {
 }
 
 impl Astray {
-    /// The connections, and the clients that stay with their servers for this time.
+    /// Splits the entries into connections and persistent clients. The clients stay with their servers for
+    /// `persistence`.
     pub fn kept(&self, persistence: Option<Duration>) -> (Vec<KeptConnection>, Vec<KeptClient>) {
         let all = self.connections.iter().map(|&(client, at, server)| KeptConnection { client, at, server });
         let (clients, connections): (Vec<_>, Vec<_>) = all.partition(|kept| kept.client.1 == 0);
@@ -129,9 +134,9 @@ mod tests {
         KeptConnection { client: ([198, 51, 100, 7].into(), port), at: ([192, 0, 2, 25].into(), 80), server }
     }
 
-    /// The other directors find the rest by the slots, which are the same there.
+    /// All directors have the same slots, so they can derive the servers of the remaining connections themselves.
     #[test]
-    fn only_what_the_slots_do_not_find_is_astray() {
+    fn pins_only_connections_that_differ_from_slots() {
         let definition =
             example::forwarding("method: nat, servers: [{ address: 10.0.0.1 }, { address: 10.0.0.2 }]");
         let hosts = Hosts::new(&definition, &definition.hosts[0]);
@@ -143,9 +148,10 @@ mod tests {
         assert_eq!(astray, 1);
     }
 
-    /// A server that is not healthy yet will get some of the slots, and the director that takes over may not wait for that.
+    /// A server that is not healthy yet will get some of the slots later, and a director that takes over may not wait
+    /// for that to happen.
     #[test]
-    fn what_a_coming_server_will_lead_astray_is_told_before() {
+    fn pins_connections_before_a_server_becomes_healthy() {
         let web = example::web(
             "method: nat, scheduler: rr, servers: [{ address: 10.0.0.1 }, { address: 10.0.0.2 }]",
         );
@@ -161,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn each_is_told_twice_at_once_and_then_now_and_then() {
+    fn reports_twice_then_periodically() {
         let (mut told, start) = (Reported::default(), Time::default() + Duration::from_secs(100));
         let mut at = |seconds, ports: &[u16]| -> usize {
             let all = ports.iter().map(|port| ("web".to_owned(), connection(*port, 1))).collect();
@@ -173,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_and_connections_arrive_as_such() {
+    fn clients_and_connections_round_trip() {
         let client = KeptClient { client: [198, 51, 100, 7].into(), server: 5, left: Duration::from_secs(9) };
         let all = [connection(4000, 1), as_connection(&client)].map(|kept| ("web".to_owned(), kept));
         let messages = Reported::default().messages(Time::default() + AGAIN, all.into());

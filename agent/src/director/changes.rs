@@ -1,5 +1,5 @@
-//! Operators' changes of real servers at run time. All hosts have the same ones: they tell each other, and the latest
-//! change of a server counts, in whatever order they hear of them.
+//! Runtime changes that operators make to real servers. Hosts replicate the changes to each other, and the latest
+//! change to a server wins regardless of arrival order, so all hosts converge on the same set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use super::pool::{self, Key, Server};
 use crate::util::error::Result;
 
-/// Maximum number of changes that are kept, so that they fit into a datagram: the definition is the place for many.
+/// Maximum number of changes to keep, so that they fit in one datagram. Larger sets of changes belong in the config
+/// file.
 const MAX: usize = 256;
 
 /// All changes, by service and server.
@@ -32,32 +33,33 @@ impl From<Changes> for Vec<(Key, Entry)> {
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Entry {
-    /// Greater than that of every change that its author knew; among equal ones the author's name decides.
+    /// Version, greater than that of every change known to its author. Ties are broken by the author's name.
     version: u64,
     by: String,
     to: Change,
-    /// The weight of the definition at that time: another one there undoes the change.
+    /// The configured weight at the time of the change. Configuring a different weight undoes the change.
     over: Option<u16>,
 }
 
 /// New state of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Change {
-    /// The server has this weight; 0 drains it. One that the definition does not have is added.
+    /// Sets the server's weight, where 0 drains it. A server that is not in the configuration is added.
     Weight(u16),
-    /// The server gets no new clients, and is not listed any more.
+    /// The server gets no new clients and is no longer listed.
     Removed,
 }
 
 impl Entry {
-    /// An entry that agrees with the definition. A server that the definition does not have is removed; if a later
-    /// definition has it, that one counts.
+    /// Creates an entry that matches the configuration. A server that is not configured is removed, but a later
+    /// configuration that adds it takes precedence.
     fn fulfilled(version: u64, by: &str, defined: Option<u16>) -> Self {
         let to = Change::Weight(defined.unwrap_or(0));
         Entry { version, by: by.into(), to, over: defined.or(Some(0)) }
     }
 
-    /// Deviation from the definition, for operators; `defined` is the weight that a server has there.
+    /// Describes for operators how this entry differs from the configuration. `defined` is the server's configured
+    /// weight.
     fn deviation(&self, server: &str, defined: Option<u16>) -> Option<String> {
         let by = &self.by;
         let said = match (self.to, defined) {
@@ -81,7 +83,7 @@ impl Entry {
     }
 }
 
-/// The weight that a definition gives a server, by the name that changes have for it.
+/// Returns the configured weight of a server, looked up by the name that changes use for it.
 fn defined(service: &Service, server: &str) -> Option<u16> {
     let (address, port) = parse(server)?;
     let mut servers = service.backends.as_ref()?.servers.iter();
@@ -89,7 +91,7 @@ fn defined(service: &Service, server: &str) -> Option<u16> {
 }
 
 impl Changes {
-    /// Takes over the changes that another host knows; returns whether any was new.
+    /// Merges the changes known to another host, and returns whether any of them were new.
     pub fn merge(&mut self, others: Changes) -> bool {
         let mut news = false;
         for (key, entry) in others.0 {
@@ -110,7 +112,7 @@ impl Changes {
         self.0.values().map(|entry| entry.version).max().unwrap_or(0) + 1
     }
 
-    /// Deviations from the definition, in words for operators.
+    /// Describes for operators how the servers differ from the configuration.
     pub fn deviations(&self, service: &Service) -> Vec<String> {
         let of_service = self.0.iter().filter(|((name, _), _)| *name == service.name);
         of_service
@@ -118,8 +120,8 @@ impl Changes {
             .collect()
     }
 
-    /// Ends for good the changes that a new definition contradicts. An added server that the definition has too is the
-    /// definition's from now on. Returns whether any change has ended.
+    /// Permanently cancels the changes that conflict with a new configuration. A server that was added at runtime and
+    /// is now also configured follows the configuration from here on. Returns whether any change was cancelled.
     pub fn end_contradicted(&mut self, me: &str, services: &[Service]) -> bool {
         let version = self.next_version();
         let mut ended = false;
@@ -127,7 +129,7 @@ impl Changes {
             let service = services.iter().find(|service| service.name == *name);
             let now = service.and_then(|service| defined(service, server));
             let is_null = |entry: &Entry| *entry == Entry::fulfilled(entry.version, &entry.by, now);
-            // An added server is not contradicted as long as no definition has had it.
+            // A server added at runtime causes no conflict as long as it has never appeared in a configuration.
             if entry.over != now && !is_null(entry) {
                 *entry = Entry::fulfilled(version, me, now);
                 ended = true;
@@ -136,7 +138,7 @@ impl Changes {
         ended
     }
 
-    /// Ends all changes of a service; returns in words which.
+    /// Undoes all changes to a service, and returns a message describing them.
     pub(super) fn reset(&mut self, me: &str, service: &Service) -> String {
         let (version, ended) = (self.next_version(), self.deviations(service));
         for ((_, server), entry) in self.0.iter_mut().filter(|((name, _), _)| *name == service.name) {
@@ -155,7 +157,7 @@ impl Changes {
         }
     }
 
-    /// Makes room: removes the oldest change that agrees with the definition.
+    /// If the table is full, evicts the oldest change that matches the configuration.
     fn make_room(&mut self) {
         let is_null = |entry: &Entry| matches!(entry.to, Change::Weight(to) if Some(to) == entry.over);
         let oldest = self.0.iter().filter(|(_, entry)| is_null(entry)).min_by_key(|(_, entry)| entry.version);
@@ -164,7 +166,7 @@ impl Changes {
         }
     }
 
-    /// Changes a server for all hosts.
+    /// Records a change to a server, which applies to all hosts.
     pub(super) fn set(&mut self, me: &str, service: &Service, server: String, to: Change) -> Result<()> {
         let over = defined(service, &server);
         let key = (service.name.clone(), server);
@@ -182,7 +184,8 @@ impl Changes {
         Ok(())
     }
 
-    /// The servers of a service: the definition's, as they were changed, and those that were added.
+    /// Returns the servers of a service: the configured ones with their runtime changes applied, plus those added at
+    /// runtime.
     pub fn servers(&self, service: &Service) -> Vec<Server> {
         let Some(backends) = &service.backends else { return Vec::new() };
         let mut servers = pool::defined(backends);
@@ -198,11 +201,11 @@ impl Changes {
                 Some(server) if Some(server.weight) == entry.over => {
                     (server.weight, server.removed) = (weight, removed)
                 }
-                // The definition has changed or added the server since.
+                // The configuration has changed or added this server since the runtime change was made.
                 Some(_) => {}
                 None => servers.push(Server {
                     weight,
-                    // A server that the definition had, and does not have any more.
+                    // A server that used to be in the configuration counts as removed.
                     removed: removed || entry.over.is_some(),
                     ..Server::removed(address, port)
                 }),
@@ -212,7 +215,7 @@ impl Changes {
         servers
     }
 
-    /// The same, and the `former` servers, which the service had until a reload.
+    /// Returns the servers of a service plus the `former` servers that a reload has removed.
     pub fn servers_and_former(&self, service: &Service, former: &BTreeSet<Key>) -> Vec<Server> {
         let mut servers = self.servers(service);
         let of_service = former.iter().filter(|(name, _)| *name == service.name);
@@ -225,7 +228,7 @@ impl Changes {
     }
 }
 
-/// `local`, an address, or an address with a port.
+/// Parses a server name, which is `local`, an address, or an address with a port.
 pub fn parse(server: &str) -> Option<(ServerAddress, Option<u16>)> {
     if server == "local" {
         return Some((ServerAddress::Local, None));
@@ -247,7 +250,7 @@ pub(super) mod tests {
     use crate::director::{example, updates::Servers};
 
     impl Changes {
-        /// Carries out a command while no server is known to be unhealthy.
+        /// Applies a command, assuming that no server is unhealthy.
         pub fn typed(
             &mut self,
             me: &str,
@@ -275,7 +278,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn changes_meet_on_all_hosts_in_any_order() {
+    fn changes_converge_in_any_order() {
         let web = service(5);
         let (mut a, mut b) = (Changes::default(), Changes::default());
         a.typed("a", &web, "10.0.0.1:8080", BackendCommand::Weight(7)).unwrap();
@@ -291,16 +294,16 @@ pub(super) mod tests {
         assert_eq!(a.servers(&web).len(), 3, "its connections stay");
     }
 
-    /// A server that the definition had, and does not have any more, gets no clients.
+    /// A server that has been removed from the configuration gets no clients.
     #[test]
-    fn an_added_server_that_the_definition_had_for_a_while_is_gone_with_it() {
+    fn added_server_is_removed_with_its_config_entry() {
         let without = with_servers("{ address: 10.0.0.1 }");
         let with = with_servers("{ address: 10.0.0.1 }, { address: 10.0.0.3, weight: 2 }");
         let mut changes = Changes::default();
         let add =
             |changes: &mut Changes| changes.typed("a", &without, "10.0.0.3", BackendCommand::Add(5)).unwrap();
         add(&mut changes);
-        // A definition that says nothing about it leaves it.
+        // A configuration that does not mention the server leaves it in place.
         assert!(!changes.end_contradicted("a", std::slice::from_ref(&without)));
         assert_eq!(changes.deviations(&without).len(), 1);
         assert_eq!(weights(&changes, &without)[1], ("10.0.0.3".to_owned(), 5));
@@ -309,7 +312,7 @@ pub(super) mod tests {
         assert!(changes.end_contradicted("a", std::slice::from_ref(&without)));
         assert_eq!(weights(&changes, &without).len(), 1);
         assert_eq!(changes.deviations(&without), Vec::<String>::new());
-        // A host that hears of the change after its end keeps to the end.
+        // A host that receives the change after it was cancelled still ends up with the cancellation.
         let mut late = Changes::default();
         add(&mut late);
         assert!(late.merge(changes.clone()) && !changes.merge(late));
@@ -318,7 +321,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_drain_does_not_come_back_with_the_former_weight() {
+    fn restoring_old_weight_does_not_revive_drain() {
         let mut changes = Changes::default();
         changes.typed("a", &service(5), "10.0.0.1:8080", BackendCommand::Drain).unwrap();
         assert!(!changes.end_contradicted("a", &[service(5)]), "nothing has changed");
@@ -329,7 +332,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_reset_ends_every_change() {
+    fn reset_undoes_all_changes() {
         let (web, mut changes) = (service(5), Changes::default());
         changes.typed("a", &web, "10.0.0.3", BackendCommand::Add(2)).unwrap();
         changes.typed("a", &web, "10.0.0.1:8080", BackendCommand::Weight(7)).unwrap();
@@ -348,7 +351,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_new_weight_in_the_definition_undoes_the_change() {
+    fn new_configured_weight_overrides_runtime_change() {
         let mut changes = Changes::default();
         changes.typed("a", &service(5), "10.0.0.1:8080", BackendCommand::Weight(7)).unwrap();
         assert_eq!(weights(&changes, &service(5))[0].1, 7);

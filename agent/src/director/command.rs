@@ -1,4 +1,4 @@
-//! Operators' commands for real servers: what they change, and which are refused.
+//! Validates and applies operator commands for real servers.
 
 use onemac_config::{Backends, Method, Quorum, ServerAddress, Service};
 use onemac_core::sight::IpVersion;
@@ -10,8 +10,8 @@ pub use crate::control::messages::BackendCommand;
 use crate::util::error::{Failure, Result};
 
 impl Changes {
-    /// Carries out an operator's command on this host; returns in words what was done, or why not. `told` has the
-    /// servers' health as this host knows it.
+    /// Applies an operator command on this host. Returns a message describing what was done, or the reason for
+    /// rejecting the command. `told` holds the servers' health as seen by this host.
     pub fn carry_out(
         &mut self,
         me: &str,
@@ -34,7 +34,8 @@ impl Changes {
         let usual = service.ports.first().map(|range| range.first);
         servers.iter_mut().for_each(|server| server.healthy = !told.is_ill(server, usual));
         let named = |s: &&Server, port| !s.removed && (s.address, s.port) == (address, port);
-        // `onemac backend list` shows a server without a port of its own with that of the service.
+        // `onemac backend list` shows the service's port for a server that has no port of its own, so accept both
+        // forms.
         let known = servers
             .iter()
             .find(|s| named(s, port))
@@ -71,7 +72,7 @@ impl Changes {
                 known.ok_or_else(missing)?;
                 (Change::Weight(weight), format!("set the weight of {server} in {name} to {weight}"))
             }
-            // Done above.
+            // Handled above.
             BackendCommand::Reset => return Ok(String::new()),
             BackendCommand::Remove => {
                 let known = known.ok_or_else(missing)?;
@@ -89,11 +90,11 @@ impl Changes {
     }
 }
 
-/// Refuses to let a server go unless another one takes its clients, and not the sorry server.
+/// Rejects draining or removing a server unless another server, other than the sorry server, can take its clients.
 fn may_go(service: &str, backends: &Backends, servers: &[Server], gone: &Server) -> Result<()> {
     let others = || servers.iter().filter(|s| *s != gone && !s.removed && s.weight > 0);
     let server = gone.text();
-    // A client of IPv4 cannot go on to a server that has an address of IPv6 alone, unless by a tunnel.
+    // An IPv4 client cannot be forwarded to an IPv6-only server, except through a tunnel.
     let of = |version| move |s: &&Server| pool::serves(backends.method, s.address, version);
     let served = || IpVersion::BOTH.into_iter().filter(|version| of(*version)(&gone));
     if !served().any(|version| others().any(|s| of(version)(&s))) {
@@ -116,7 +117,7 @@ fn may_go(service: &str, backends: &Backends, servers: &[Server], gone: &Server)
             ));
         }
     }
-    // With fewer, the sorry server takes the clients of those that are left too.
+    // Below the quorum, the sorry server would also take the clients of the remaining servers.
     let left: Vec<Server> = others().cloned().collect();
     if backends.sorry.is_some() && pool::has_quorum(backends, servers) && !pool::has_quorum(backends, &left) {
         let left = left.iter().filter(|s| s.healthy);
@@ -165,7 +166,7 @@ mod tests {
     use crate::control::messages::{Backend, UNTRIED};
 
     #[test]
-    fn a_server_goes_by_the_name_that_the_list_has() {
+    fn accepts_server_name_as_listed() {
         let (web, mut changes) = (service(5), Changes::default());
         changes.typed("a", &web, "10.0.0.2:80", BackendCommand::Weight(7)).unwrap();
         assert_eq!(weights(&changes, &web)[1], ("10.0.0.2".to_owned(), 7));
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sorry_server_takes_nobody_because_of_a_drain() {
+    fn rejects_drain_that_would_activate_sorry_server() {
         let mut web = service(5);
         let mut changes = Changes::default();
         let backends = web.backends.as_mut().unwrap();
@@ -190,9 +191,9 @@ mod tests {
         changes.typed("a", &web, "10.0.0.2", BackendCommand::Drain).unwrap();
     }
 
-    /// An unhealthy server takes no clients; one that has not been tried yet may.
+    /// An unhealthy server cannot take over clients, but one that has not been checked yet can.
     #[test]
-    fn the_last_healthy_server_stays() {
+    fn rejects_draining_last_healthy_server() {
         let (web, changes) = (service(5), Changes::default());
         let drain = |server: &str, why: Option<&str>| {
             let ill = Backend {
@@ -213,10 +214,10 @@ mod tests {
     }
 
     #[test]
-    fn what_would_serve_nobody_or_means_nothing_is_refused() {
+    fn rejects_invalid_or_unsafe_commands() {
         let (web, mut changes) = (service(5), Changes::default());
         changes.typed("a", &web, "10.0.0.2", BackendCommand::Drain).unwrap();
-        // The state forbids it: 1. It could never be right: 2.
+        // Exit code 1 means that the current state forbids the command, and 2 means that it is invalid.
         for (server, command, code) in [
             ("10.0.0.2:80", BackendCommand::Add(1), 2),
             ("10.0.0.1:8080", BackendCommand::Drain, 1),

@@ -1,4 +1,4 @@
-//! Detects the cluster's conditions from the core's state. The wording is in [`crate::observe::conditions`].
+//! Detects cluster conditions from the core's state. Their messages are defined in [`crate::observe::conditions`].
 
 mod config;
 mod membership;
@@ -57,7 +57,7 @@ impl Detector<'_> {
         self.core.state == HostState::Serving
     }
 
-    /// Whether this host's hold reason already names a host, which then needs no condition of its own.
+    /// Returns whether this host's hold reason already mentions `host`, in which case no separate condition is needed.
     fn is_named_by_hold(&self, host: &String) -> bool {
         match &self.core.hold {
             Some(
@@ -72,13 +72,13 @@ impl Detector<'_> {
         }
     }
 
-    /// Time without a heartbeat after which a host counts as down.
+    /// Returns how long a host can go without a heartbeat before it is considered down.
     fn expiry(&self) -> Duration {
         setup::timing(&self.snapshot.context.definition).expiry()
     }
 }
 
-/// Builds a condition about some hosts, unless there are none.
+/// Builds a condition for `hosts`, or returns `None` if the list is empty.
 fn about_hosts(hosts: Vec<String>, condition: impl FnOnce(Vec<String>) -> Condition) -> Option<Condition> {
     (!hosts.is_empty()).then(|| condition(hosts))
 }

@@ -1,4 +1,4 @@
-//! Conditions of hosts whose configurations differ.
+//! Detects configuration mismatches between hosts.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Conditions of this host's membership and lease, and of peers that are down or not serving.
+//! Detects problems with this host's membership and lease, and peers that are down or not serving.
 
 use onemac_core::node::{HoldReason, HostStatus};
 use onemac_core::report::HostState;
@@ -6,7 +6,7 @@ use onemac_core::report::HostState;
 use super::{Detector, about_hosts};
 use crate::observe::conditions::{Condition, HoldContext};
 
-/// Number of expiries within which the hosts normally agree again after one has failed or joined.
+/// Time within which the hosts normally reach agreement after a failure or join, in multiples of the expiry time.
 const SETTLE_EXPIRIES: u32 = 2;
 /// A peer whose replies are older than this is reported as slow.
 const SLOW_MS: u64 = 250;
@@ -50,7 +50,7 @@ impl Detector<'_> {
         let is_impaired = |host: &HostStatus| {
             self.core.hold.is_none() && self.has_dropped_out(host) && !self.is_silent(host)
         };
-        // A peer whose last reply is even older is not receiving at all.
+        // If a peer's last reply is older than this, the peer is not receiving at all rather than slow.
         let limit_ms = self.snapshot.context.definition.timing.lease.as_millis() as u64 * 3;
         let delay_ms = |host: &HostStatus| host.answered_ms.filter(|ms| (SLOW_MS..limit_ms).contains(ms));
         let impaired = self.peers().filter(|host| is_impaired(host));
@@ -62,7 +62,7 @@ impl Detector<'_> {
         slow.into_iter().chain(about_hosts(one_way, |hosts| Condition::CannotReceive { hosts })).collect()
     }
 
-    /// Finds peers that have not joined yet, or cannot.
+    /// Finds peers that have not joined yet or are unable to join.
     pub(super) fn absent_peers(&self) -> Vec<Condition> {
         let names = |matches: &dyn Fn(&HostStatus) -> bool| {
             self.peer_names(|host| matches(host) && !self.is_named_by_hold(&host.name))
@@ -74,7 +74,7 @@ impl Detector<'_> {
         });
         let never_seen =
             names(&|host| host.heard_ms.is_none() && !wrong_secret(host) && !wrong_protocol(host));
-        // A peer that is alive again has the right secret by now.
+        // A peer that is alive again must now have the correct secret.
         let unauthenticated = names(&|host| wrong_secret(host) && !host.alive);
         let conditions = [
             about_hosts(joining, |hosts| Condition::Joining { hosts }),
@@ -101,7 +101,7 @@ impl Detector<'_> {
         conditions
     }
 
-    /// Whether this host can judge its peers at all: without a working link, all of them look down.
+    /// Returns whether this host is able to assess its peers. Without a working link, they all appear to be down.
     fn can_receive(&self) -> bool {
         match self.core.hold {
             Some(HoldReason::NoLink | HoldReason::Deaf) => false,
@@ -122,12 +122,13 @@ impl Detector<'_> {
         self.has_dropped_out(host) && self.is_silent(host)
     }
 
-    /// A peer with the wrong secret does not count: it is running, and has a condition of its own.
+    /// Returns whether a peer has dropped out without leaving. A peer with the wrong secret is excluded, because it is
+    /// running and is reported separately.
     fn has_dropped_out(&self, host: &HostStatus) -> bool {
         !host.alive && host.report.state != HostState::Left && !self.core.unauthenticated.contains(&host.name)
     }
 
-    /// Whether a peer has sent heartbeats before, but none within the expiry.
+    /// Returns whether a peer has sent heartbeats before, but none within the expiry time.
     fn is_silent(&self, host: &HostStatus) -> bool {
         host.heard_ms.is_some_and(|ms| u128::from(ms) >= self.expiry().as_millis())
     }

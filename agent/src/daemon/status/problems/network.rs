@@ -1,11 +1,12 @@
-//! Conditions of the links between hosts.
+//! Detects problems with the links between hosts.
 
 use onemac_core::node::HostStatus;
 
 use super::{Detector, Snapshot, about_hosts};
 use crate::observe::conditions::Condition;
 
-/// Peers send a frame on the VIP's segment with every heartbeat. Losing this many in a row is not chance.
+/// Number of consecutive missed frames that indicates a fault. Peers send a frame on the VIP's segment with every
+/// heartbeat.
 const MISSED_FRAMES: u32 = 100;
 
 impl Detector<'_> {
@@ -29,7 +30,8 @@ impl Detector<'_> {
         let Snapshot { agent, transports, .. } = *self.snapshot;
         let [forged, replayed, unknown, undecodable] = transports.refusals.of_late();
         let mut conditions = Vec::new();
-        // Hosts that are missing from the configuration send from unknown addresses, and have a condition of their own.
+        // Hosts that are missing from the configuration also send from unknown addresses, but they are reported
+        // separately.
         if replayed > 0 || unknown > 0 && agent.outsiders().next().is_none() {
             let last_sender =
                 transports.socket.stranger().filter(|_| unknown > 0).map(|address| address.to_string());

@@ -1,4 +1,4 @@
-//! Conditions of services and real servers.
+//! Detects problems with services and real servers.
 
 use onemac_core::node::HostStatus;
 use onemac_core::report::HostState;
@@ -7,7 +7,7 @@ use onemac_core::service::Ineligible;
 use super::Detector;
 use crate::observe::conditions::{Condition, Excluded, Failover, Unhealthy};
 
-/// Returns the reason why a host serves a service only while no other host can.
+/// Returns the reason, if any, why a host should serve a service only as a last resort.
 pub fn excluded(host: &HostStatus, service: &str) -> Option<Excluded> {
     match &*host.report {
         report if report.state == HostState::Leaving => Some(Excluded::Leaving),
@@ -49,7 +49,7 @@ impl Detector<'_> {
                 if Unhealthy::decode(reported).is_fault()
                     && let Some(failover) = self.failover(host, service)
                 {
-                    // This host's latest error may be newer than its report.
+                    // The latest local error may be newer than the one in this host's report.
                     let reason =
                         self.snapshot.health_reason(host, service).unwrap_or_else(|| reported.clone());
                     let (service, host) = (service.clone(), host.name.clone());
@@ -76,7 +76,7 @@ impl Detector<'_> {
         conditions
     }
 
-    /// Returns what has happened to an unhealthy host's clients; `None` if the host would not serve them anyway.
+    /// Returns what has happened to an unhealthy host's clients, or `None` if the host would not serve them anyway.
     fn failover(&self, host: &HostStatus, service: &str) -> Option<Failover> {
         let is_healthy_but_drained = |host: &HostStatus| {
             host.report.drained.contains(service) && !host.report.ill.contains_key(service)
