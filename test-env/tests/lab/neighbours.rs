@@ -1,4 +1,4 @@
-//! ARP and neighbour discovery: one host answers each asker.
+//! Tests that exactly one host replies to each ARP request and neighbour solicitation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use onemac_test_env::{Capture, Lab, Plan, addr, neighbour_v4, neighbour_v6};
 const ASKERS: u8 = 50;
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Answers with the cluster MAC for the shared address: own MAC addresses of the answering hosts, by asker.
+/// Maps each requester to the source MACs of the hosts that replied with the cluster MAC for the VIP.
 type Answers = BTreeMap<IpAddr, Vec<Mac>>;
 
 fn answers(tap: &[onemac_test_env::Frame], cluster_mac: Mac) -> Result<Answers> {
@@ -32,7 +32,8 @@ fn answers(tap: &[onemac_test_env::Frame], cluster_mac: Mac) -> Result<Answers> 
     Ok(answers)
 }
 
-/// Lets every asker ask once; fails unless each gets one answer. Returns the hosts that answered.
+/// Sends one request from every requester, and fails unless each gets exactly one reply. Returns the hosts that
+/// replied.
 fn ask_all(lab: &Lab, cluster_mac: Mac, destination: Option<Mac>) -> Result<BTreeSet<Mac>> {
     let tap = Capture::start(lab.neighbour(), "eth0")?;
     let wire = Injector::open(lab.neighbour(), "eth0")?;
@@ -63,7 +64,7 @@ fn ask_all(lab: &Lab, cluster_mac: Mac, destination: Option<Mac>) -> Result<BTre
         ensure!(told >= all, "{told} answers to {all} questions");
         Ok(true)
     })?;
-    // A second answer would come from another host at the same moment, so half a second is ample.
+    // A duplicate reply from another host would arrive at about the same time, so half a second is plenty.
     std::thread::sleep(Duration::from_millis(500));
     let answers = answers(&tap.stop()?, cluster_mac)?;
     let askers = v4.into_iter().map(IpAddr::from).chain(v6.into_iter().map(IpAddr::from));
@@ -76,10 +77,11 @@ fn ask_all(lab: &Lab, cluster_mac: Mac, destination: Option<Mac>) -> Result<BTre
     Ok(who)
 }
 
-/// A router that remembers the machine that had the addresses before would send to it for minutes or hours.
+/// Otherwise, a router with a cached entry for the previous holder of the VIPs would keep sending to it for minutes or
+/// hours.
 #[test]
 #[ignore = "needs root"]
-fn who_remembers_another_machine_is_told_of_the_cluster() -> Result<()> {
+fn startup_updates_stale_neighbour_entries() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
     let router = lab.neighbour();
     let vips = [IpAddr::from(addr::VIP4), addr::VIP6.into()];
@@ -100,13 +102,13 @@ fn who_remembers_another_machine_is_told_of_the_cluster() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn one_host_answers_each_asker_and_the_askers_are_shared_and_heal() -> Result<()> {
+fn each_requester_gets_one_reply_before_and_after_failover() -> Result<()> {
     shared_and_healed("unicast")
 }
 
 #[test]
 #[ignore = "needs root"]
-fn so_it_is_with_a_group_address() -> Result<()> {
+fn each_requester_gets_one_reply_in_multicast_modes() -> Result<()> {
     addr::GROUP_MODES.into_iter().try_for_each(shared_and_healed)
 }
 
@@ -116,9 +118,9 @@ fn shared_and_healed(link: &str) -> Result<()> {
     lab.start_agents()?;
     lab.wait_settled()?;
     let all: BTreeSet<Mac> = lab.hosts().iter().map(|host| mac(&host.mac())).collect();
-    // With 100 askers, the chance that one of four hosts has none of them is 4·(3/4)^100.
+    // With 100 requesters, the probability that one of the four hosts owns none of them is 4·(3/4)^100.
     assert_eq!(ask_all(&lab, cluster_mac, None)?, all);
-    // Neighbours refresh their entries by frames to the cluster MAC itself.
+    // Neighbours refresh their entries by sending requests directly to the cluster MAC.
     assert_eq!(ask_all(&lab, cluster_mac, Some(cluster_mac))?, all);
     lab.host(3).power_off()?;
     lab.wait_settled()?;
@@ -129,10 +131,10 @@ fn shared_and_healed(link: &str) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn hosts_answer_for_their_own_address_with_their_own_mac_only() -> Result<()> {
+fn host_address_resolves_only_to_host_mac() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
-    // Agents ping the neighbours that they know. The neighbour's kernel would ask for the host before it replies, and the answer
-    // to that would count as a second one.
+    // Agents ping their known neighbours. Without a static entry, the neighbour would resolve the host's address before
+    // replying, and the response would be counted as a duplicate.
     for host in lab.hosts() {
         let (v4, mac) = (host.v4(), host.mac());
         lab.neighbour().ip(&format!("neigh replace {v4} lladdr {mac} nud permanent dev eth0"))?;

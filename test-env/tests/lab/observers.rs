@@ -1,4 +1,4 @@
-//! Information for operators: events, the command that gets them, metrics, the page.
+//! Tests the monitoring features: events, the `on_event` command, metrics and the status page.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -14,7 +14,7 @@ use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Builds a lab with these additional lines in its definition; `DIR` in them is its directory.
+/// Starts a lab with additional lines in its configuration. `DIR` in those lines is replaced with the lab's directory.
 fn lab(hosts: u8, more: &str) -> Result<Lab> {
     let lab = Lab::build(&Plan::hosts(hosts).lease("3s"))?;
     let mut definition = lab.definition().clone();
@@ -25,7 +25,7 @@ fn lab(hosts: u8, more: &str) -> Result<Lab> {
     Ok(lab)
 }
 
-/// `onemac events --follow --json`, which runs until this is dropped.
+/// A running `onemac events --follow --json` process, which is killed on drop.
 struct Follower {
     program: Child,
     lines: Receiver<Value>,
@@ -48,7 +48,7 @@ impl Follower {
         Ok(Follower { program, lines, heard: Vec::new() })
     }
 
-    /// Returns the number of events of this kind about a host so far.
+    /// Returns how many events of this kind have been received for the given host.
     fn count(&mut self, kind: &str, host: &str) -> usize {
         self.heard.extend(self.lines.try_iter());
         self.heard.iter().filter(|event| event["kind"] == kind && event["host"] == host).count()
@@ -70,7 +70,7 @@ fn events(host: &Host) -> Result<Vec<Value>> {
 
 #[test]
 #[ignore = "needs root"]
-fn what_happens_is_told_once_to_everybody_who_asks() -> Result<()> {
+fn events_are_delivered_once_to_each_consumer() -> Result<()> {
     let lab = lab(3, "on_event: [/bin/sh, -c, \"cat >> DIR/told\"]\n")?;
     let (here, other) = (lab.host(1), lab.host(2));
     let mut follower = Follower::start(here)?;
@@ -88,7 +88,7 @@ fn what_happens_is_told_once_to_everybody_who_asks() -> Result<()> {
     lab.wait_settled()?;
     wait(&mut follower, "host_alive", "h2")?;
 
-    // The program is replaced: a follower continues, and no event is lost.
+    // Restart the agent. The follower must keep running, and no event may be lost.
     let before = events(here)?;
     here.onemac(&["restart"])?;
     wait(&mut follower, "restarted", "h1")?;
@@ -101,7 +101,7 @@ fn what_happens_is_told_once_to_everybody_who_asks() -> Result<()> {
     let text = here.onemac(&["events"])?.stdout;
     ensure!(text.lines().any(|line| line.contains("! h2") && line.contains("h2 is down")), "{text}");
 
-    // Both living hosts have called the command.
+    // Both surviving hosts have run the `on_event` command.
     lab.wait_until("the command to have got both", PATIENCE, || {
         let told = fs::read_to_string(lab.dir().join("told"))?;
         let told: Vec<Value> = told.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
@@ -113,8 +113,8 @@ fn what_happens_is_told_once_to_everybody_who_asks() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_command_that_does_its_worst_harms_nothing_and_is_told_of() -> Result<()> {
-    // The command forks, fills its output, and never reads.
+fn misbehaving_event_command_is_harmless_and_reported() -> Result<()> {
+    // The command forks, floods its output and never reads its input.
     let lab = lab(2, "on_event: [/bin/sh, -c, \"sleep 1000 & yes & exec yes\"]\n")?;
     let here = lab.host(1);
     let before = here.incarnation()?;
@@ -133,18 +133,18 @@ fn a_command_that_does_its_worst_harms_nothing_and_is_told_of() -> Result<()> {
     Ok(())
 }
 
-/// Returns the answer of a listener, with its headers.
+/// Fetches a path from the metrics listener and returns the response, including its headers.
 fn get(from: &Netns, host: impl Into<std::net::IpAddr>, path: &str) -> Result<String> {
     let url = format!("http://{}{path}", SocketAddr::new(host.into(), 9946));
     from.run("curl", &["--silent", "--show-error", "--include", "--max-time", "15", &url])
 }
 
-/// Opens more readers than have room at once: first some that send half a request, then as many that ask for the page and read
-/// nothing.
+/// Opens more stalled connections than the listener can hold at once. The first half send an incomplete request, and
+/// the second half request the page but never read it.
 fn hang(at: &Host, readers: usize) -> Result<Vec<TcpStream>> {
     let one = |i: usize| -> Result<TcpStream> {
         let mut stream = TcpStream::connect((at.v4(), 9946))?;
-        // The listener may have closed the connection already, which is no failure.
+        // The listener may already have closed the connection, which is fine.
         let _ = stream.write_all(if i >= readers / 2 {
             b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
         } else {
@@ -157,13 +157,13 @@ fn hang(at: &Host, readers: usize) -> Result<Vec<TcpStream>> {
 
 #[test]
 #[ignore = "needs root"]
-fn readers_get_metrics_and_the_page_and_delay_no_lease() -> Result<()> {
+fn http_clients_do_not_delay_lease_renewal() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2).lease("3s"))?;
     let (here, other) = (lab.host(1), lab.host(2));
     let mut definition = lab.definition().clone();
     definition.more = "metrics: { listen: \"0.0.0.0:9946\" }\n".to_owned();
     lab.hosts().iter().try_for_each(|host| host.write_definition(&definition))?;
-    // Another program has the port on one host: that costs metrics there, and nothing else.
+    // Another process holds the port on one host. This must affect only that host's metrics.
     let taken = other.netns().within(|| Ok(TcpListener::bind("0.0.0.0:9946")?))?;
     lab.start_agents()?;
     lab.wait_settled()?;
@@ -185,7 +185,7 @@ fn readers_get_metrics_and_the_page_and_delay_no_lease() -> Result<()> {
     ] {
         ensure!(metrics.lines().any(|it| it.starts_with(line)), "no {line} in\n{metrics}");
     }
-    // A busy machine may have a warning for a moment.
+    // A busy machine may cause a transient warning.
     lab.wait_until("the page of a cluster in which all is well", PATIENCE, || {
         let page = get(lab.neighbour(), here.v4(), "/")?;
         let parts = [
@@ -204,10 +204,10 @@ fn readers_get_metrics_and_the_page_and_delay_no_lease() -> Result<()> {
     ensure!(get(here.netns(), here.v4(), "/reload")?.starts_with("HTTP/1.1 404"));
     let post = ["--silent", "--include", "--data", "x", &format!("http://{}:9946/status.json", here.v4())];
     ensure!(here.netns().run("curl", &post)?.starts_with("HTTP/1.1 405"), "something can be posted");
-    // Clients must not see the page.
+    // The status page must not be reachable through the VIP.
     ensure!(get(lab.clients(), addr::VIP4, "/").is_err(), "the page is served at a shared address");
 
-    // For longer than the time limit of a connection, and longer than a lease.
+    // Keep the connections stalled for longer than both the connection timeout and the lease.
     let renewals = |status: &Value| status["counters"]["renewals"].as_u64().context("no renewals");
     let from = renewals(&before)?;
     lab.wait_until("a hundred renewals beside hanging readers", PATIENCE * 2, || {
@@ -226,11 +226,11 @@ fn readers_get_metrics_and_the_page_and_delay_no_lease() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn the_alert_rules_of_the_examples_say_what_they_should() -> Result<()> {
+fn example_alert_rules_pass_their_tests() -> Result<()> {
     let rules = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/prometheus/onemac.rules.yml");
     let [fire, stay_quiet] = ["test", "week"].map(|name| rules.replace(".rules.", &format!(".{name}.")));
     run("promtool", &["test", "rules", &fire, &stay_quiet])?;
-    // Each alert is shown to fire.
+    // Every alert must have a test in which it fires.
     let tests = fs::read_to_string(&fire)?;
     for alert in fs::read_to_string(rules)?.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
         let fires = format!("alertname: {alert}\n        exp_alerts:");
@@ -239,10 +239,11 @@ fn the_alert_rules_of_the_examples_say_what_they_should() -> Result<()> {
     Ok(())
 }
 
-/// Prometheus reads each query, and an agent has each metric in it, or would with real servers.
+/// Prometheus must be able to parse each query, and every metric in it must be one that an agent exports, possibly only
+/// with real servers.
 #[test]
 #[ignore = "needs root"]
-fn the_dashboard_asks_for_metrics_that_exist() -> Result<()> {
+fn dashboard_uses_only_existing_metrics() -> Result<()> {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     let dashboard: Value =
         serde_json::from_str(&fs::read_to_string(format!("{root}/examples/grafana/onemac.json"))?)?;
@@ -266,10 +267,10 @@ fn the_dashboard_asks_for_metrics_that_exist() -> Result<()> {
     checked.map(drop)
 }
 
-/// A collector that asks sixteen hosts all the time costs them no lease. The test prints the other costs.
+/// Continuously scraping sixteen hosts must not make any lease expire. The test prints the other effects of scraping.
 #[test]
 #[ignore = "needs root"]
-fn sixteen_hosts_are_scraped_and_renew_their_leases_as_before() -> Result<()> {
+fn scraping_sixteen_hosts_does_not_affect_leases() -> Result<()> {
     undisturbed(scrape_sixteen_hosts)
 }
 

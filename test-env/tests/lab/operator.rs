@@ -1,4 +1,4 @@
-//! An operator's commands to a running cluster, and their answers.
+//! Tests operator commands on a running cluster, and their output.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -15,7 +15,7 @@ use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Runs a command on a host; fails unless it ends with that code and prints all these words.
+/// Runs a command on a host, and fails unless it exits with `code` and prints all the given strings.
 fn says(host: &Host, code: i32, arguments: &[&str], words: &[&str]) -> Result<String> {
     let ended = host.onemac(arguments)?;
     let said = format!("{}{}", ended.stdout, ended.stderr);
@@ -35,7 +35,7 @@ fn wait_for(lab: &Lab, what: &str, mut condition: impl FnMut() -> Result<bool>) 
     lab.wait_until(what, PATIENCE, &mut condition).map(drop)
 }
 
-/// Opens a client's connection to the echo server of the host that serves it; it lives until dropped.
+/// Connects a client to the echo server on the host that serves it. The connection stays open until it is dropped.
 fn connect(lab: &Lab, client: Ipv4Addr) -> Result<TcpStream> {
     lab.clients().within(|| {
         let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None)?;
@@ -63,7 +63,7 @@ fn owner(lab: &Lab, client: IpAddr) -> Result<String> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_drain_and_weight_zero_name_the_sessions_that_they_break() -> Result<()> {
+fn drain_and_zero_weight_warn_about_udp_sessions() -> Result<()> {
     let mut plan = Plan::hosts(2);
     plan.definition.more = "services:\n  - { name: vpn, ports: [1194], protocols: [udp] }\n".into();
     let lab = Lab::start(&plan)?;
@@ -75,7 +75,7 @@ fn a_drain_and_weight_zero_name_the_sessions_that_they_break() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn drain_resume_and_weight_here_and_elsewhere() -> Result<()> {
+fn drain_resume_and_weight_work_locally_and_remotely() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     let here = lab.host(1);
     says(here, 2, &["drain", "--host", "h9"], &["h9", "h1, h2, h3"])?;
@@ -98,7 +98,7 @@ fn drain_resume_and_weight_here_and_elsewhere() -> Result<()> {
     wait_for(&lab, "h3 to own half", || Ok(owned_slices(&lab.host(3).status()?)? == 512))?;
     ensure!(row(&here.status()?, "h3")?["weight"] == 2);
 
-    // A dead host cannot get a command, and the error says so.
+    // A host that is down cannot receive commands, and the error says so.
     lab.host(2).kill_agent();
     wait_for(&lab, "h2 to be gone", || Ok(row(&here.status()?, "h2")?["alive"] == false))?;
     says(here, 1, &["drain", "--host", "h2"], &["h2", "unreachable"])?;
@@ -107,7 +107,7 @@ fn drain_resume_and_weight_here_and_elsewhere() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn the_last_host_with_a_working_server_is_not_taken_out() -> Result<()> {
+fn refuses_to_drain_last_healthy_host() -> Result<()> {
     let mut plan = Plan::hosts(2);
     plan.definition.more = "services:\n  - { name: web, ports: [80], check: { type: tcp, interval: 200ms, timeout: 200ms, fall: 2 } }\n  \
                             - { name: pin, ports: [82], hosts: [h2] }\n"
@@ -130,7 +130,7 @@ fn the_last_host_with_a_working_server_is_not_taken_out() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_healthy_start_alarms_nobody_and_a_service_that_was_never_well_does_not_flap() -> Result<()> {
+fn startup_causes_no_false_warnings_or_hold_down() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     for host in lab.hosts() {
         let log = host.agent_log(100);
@@ -158,7 +158,7 @@ fn a_healthy_start_alarms_nobody_and_a_service_that_was_never_well_does_not_flap
 
 #[test]
 #[ignore = "needs root"]
-fn what_the_operator_has_decided_outlasts_the_agent() -> Result<()> {
+fn drain_and_weight_survive_agent_restart() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     let [here, two, three] = [1, 2, 3].map(|number| lab.host(number));
     says(here, 0, &["drain", "--host", "h2"], &["h2"])?;
@@ -181,7 +181,7 @@ fn what_the_operator_has_decided_outlasts_the_agent() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_host_that_serves_nobody_says_how_it_is_restarted() -> Result<()> {
+fn restart_of_joining_host_suggests_systemctl() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     let two = lab.host(2);
     two.set_cable(false)?;
@@ -191,14 +191,15 @@ fn a_host_that_serves_nobody_says_how_it_is_restarted() -> Result<()> {
     lab.wait_settled().map(drop)
 }
 
-/// An operator who was told that a command has failed may have done something else instead.
+/// A command that was reported as failed must not run later, because the operator may have done something else in the
+/// meantime.
 #[test]
 #[ignore = "needs root"]
-fn a_command_that_nobody_waits_for_is_not_carried_out() -> Result<()> {
+fn timed_out_command_is_not_executed() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     let [here, two] = [1, 2].map(|number| lab.host(number));
     two.signal_agent(Signal::SIGSTOP)?;
-    // One command comes from another host, which does not know yet, and one from the host itself.
+    // Send one command from a peer that has not yet noticed the stall, and one from the stalled host itself.
     says(here, 1, &["weight", "h2", "7"], &["h2"])?;
     says(two, 1, &["drain"], &["is not responding"])?;
     two.signal_agent(Signal::SIGCONT)?;
@@ -212,7 +213,7 @@ fn a_command_that_nobody_waits_for_is_not_carried_out() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_drain_that_waits_tells_what_is_left_and_a_leave_can_be_taken_back() -> Result<()> {
+fn drain_wait_shows_progress_and_leave_can_be_cancelled() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
     lab.start_echoes()?;
     let client = Ipv4Addr::new(198, 18, 0, 77);
@@ -242,7 +243,7 @@ fn a_drain_that_waits_tells_what_is_left_and_a_leave_can_be_taken_back() -> Resu
     ask(&mut stream)?;
     ensure!(waiting.try_wait()?.is_none(), "it did not wait");
 
-    // The agent is told to end, waits for the connection, and is then asked to stay for good.
+    // The agent receives SIGTERM and waits for the connection to close. Then `resume` cancels the shutdown.
     host.signal_agent(Signal::SIGTERM)?;
     wait_for(&lab, "it to leave", || Ok(host.status()?["state"] == "leaving"))?;
     ask(&mut stream)?;
@@ -263,7 +264,7 @@ fn a_drain_that_waits_tells_what_is_left_and_a_leave_can_be_taken_back() -> Resu
 
 #[test]
 #[ignore = "needs root"]
-fn a_definition_is_reloaded_when_all_have_it_and_a_bad_one_changes_nothing() -> Result<()> {
+fn reload_waits_for_all_hosts_and_rejects_invalid_config() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3))?;
     let (first, second) = (lab.host(1), lab.host(2));
     let mut good = lab.definition().clone();
@@ -287,7 +288,7 @@ fn a_definition_is_reloaded_when_all_have_it_and_a_bad_one_changes_nothing() -> 
     first.write_definition(&good)?;
     says(first, 0, &["reload"], &["has not changed"])?;
 
-    // Another address, another weight.
+    // Add a VIP and change a weight.
     let mut next = good.clone();
     let vip = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 54));
     next.vips.push(vip);
@@ -302,7 +303,7 @@ fn a_definition_is_reloaded_when_all_have_it_and_a_bad_one_changes_nothing() -> 
     let ping = || lab.clients().run("ping", &["-c1", "-W1", &vip.to_string()]).is_ok();
     wait_for(&lab, "the new address to answer", || Ok(ping()))?;
 
-    // A third host comes, the first one goes, and the address with it.
+    // Add a third host, and remove the first host and the extra VIP.
     let mut last = Plan::hosts(3).definition;
     last.hosts.remove(0);
     lab.host(3).write_definition(&last)?;
@@ -318,10 +319,10 @@ fn a_definition_is_reloaded_when_all_have_it_and_a_bad_one_changes_nothing() -> 
     Ok(())
 }
 
-/// Restarted hosts must still know the host, although it is in no definition any more.
+/// Restarted hosts must still recognise the leaving host, although it is no longer in any configuration.
 #[test]
 #[ignore = "needs root"]
-fn a_host_that_was_taken_out_keeps_its_connections_while_others_start_anew() -> Result<()> {
+fn removed_host_keeps_connections_while_peers_restart() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3).lease("3s"))?;
     lab.start_echoes()?;
     let of_third = (1..200).map(|n| Ipv4Addr::new(198, 18, 0, n));
@@ -362,8 +363,8 @@ fn a_host_that_was_taken_out_keeps_its_connections_while_others_start_anew() -> 
 
 #[test]
 #[ignore = "needs root"]
-fn a_program_is_started_anew_in_the_same_life_or_not_at_all() -> Result<()> {
-    // A killed agent must be started, and its reports must arrive, within a lease.
+fn restart_keeps_incarnation_or_is_refused() -> Result<()> {
+    // The lease must be long enough for a killed agent to restart and for its reports to arrive.
     let lab = Lab::build(&Plan::hosts(3).lease("10s"))?;
     let host = lab.host(2);
     let [program, other] = ["program", "other"].map(|name| lab.dir().join(name));
@@ -373,10 +374,11 @@ fn a_program_is_started_anew_in_the_same_life_or_not_at_all() -> Result<()> {
     lab.wait_settled()?;
     let before = host.status()?;
     says(host, 0, &["restart"], &["h2", "without interrupting traffic"])?;
-    // A second restart follows at once: first the package restarts the agent, then the operator does.
+    // A second restart follows immediately, as when a package upgrade restarts the agent and then the operator does
+    // too.
     says(host, 0, &["restart"], &["without interrupting traffic"])?;
     lab.wait_settled()?;
-    // An agent opens and closes some files all the time; only descriptors that each program leaves to the next would add up.
+    // The number of open files fluctuates, but only descriptors that leak across restarts would accumulate.
     let open = || -> Result<usize> {
         let pid = host.agent_pid().context("no agent")?;
         Ok(std::fs::read_dir(format!("/proc/{pid}/fd"))?.count())
@@ -394,13 +396,14 @@ fn a_program_is_started_anew_in_the_same_life_or_not_at_all() -> Result<()> {
     );
     ensure!(owned_slices(&before)? == owned_slices(&after)?);
 
-    // The agent could not start with this definition, so it continues unchanged.
+    // The agent could not start with this configuration, so it refuses to restart and keeps running.
     std::fs::write(host.definition_path(), "cluster: [")?;
     says(host, 2, &["restart"], &["rejects the configuration", "keeps running"])?;
     ensure!(host.status()?["run"] == after["run"]);
     host.write_definition(lab.definition())?;
 
-    // Nor with a definition that is not in force: its incarnation could not continue.
+    // It also refuses if the file differs from the active configuration, because the incarnation could not be
+    // preserved.
     let other_weight = lab.definition().to_string().replacen("weight: 1", "weight: 2", 1);
     ensure!(other_weight != lab.definition().to_string());
     std::fs::write(host.definition_path(), other_weight)?;
@@ -413,7 +416,7 @@ fn a_program_is_started_anew_in_the_same_life_or_not_at_all() -> Result<()> {
     ensure!(host.status()?["run"] == after["run"]);
     host.write_definition(lab.definition())?;
 
-    // Nor does it restart as a program with another version of the protocol.
+    // It also refuses to restart into a binary with a different protocol version.
     let script =
         "#!/bin/sh\nif [ \"$1\" = --version ]; then echo 'onemac 99.0.0 (protocol 99)'; exit; fi\nexec";
     std::fs::write(&other, format!("{script} {} \"$@\"\n", program.display()))?;
@@ -428,8 +431,8 @@ fn a_program_is_started_anew_in_the_same_life_or_not_at_all() -> Result<()> {
     host.install_program(&program)?;
     ensure!(host.status()?["run"] == after["run"]);
 
-    // Killed after the file has changed, the agent continues with the definition in force, and then reads the file. A broken one
-    // changes nothing.
+    // If the agent is killed after the file has changed, it resumes with the active configuration and then reads the
+    // file. An invalid file has no effect.
     let more = lab.definition().to_string().replacen("weight: 1", "weight: 3", 1);
     for (file, staged) in [("cluster: [".to_owned(), false), (more, true)] {
         std::fs::write(host.definition_path(), file)?;
@@ -444,7 +447,7 @@ fn a_program_is_started_anew_in_the_same_life_or_not_at_all() -> Result<()> {
     host.write_definition(lab.definition())?;
     says(host, 0, &["reload"], &["has not changed"])?;
 
-    // Killed and started within its lease, the agent continues too, and so do its operator's decisions.
+    // An agent that is killed and restarted within its lease keeps its incarnation and its drain state.
     says(host, 0, &["drain"], &[])?;
     lab.wait_settled()?;
     host.kill_agent();
@@ -452,17 +455,17 @@ fn a_program_is_started_anew_in_the_same_life_or_not_at_all() -> Result<()> {
     wait_for(&lab, "it to be back", || Ok(host.status().is_ok_and(|s| s["view"]["agreed"] == true)))?;
     let back = host.status()?;
     ensure!(back["state"] == "draining" && back["incarnation"] == before["incarnation"], "{back}");
-    // The host must not take its own former incarnation for a stranger.
+    // The host must not mistake its own previous incarnation for a foreign host.
     std::thread::sleep(Duration::from_secs(5));
     let later = host.status()?;
     ensure!(later["problems"] == before["problems"], "{later}");
     Ok(())
 }
 
-/// The program that takes another's place knows the others' acknowledgements: the lease continues.
+/// The new process inherits the peers' acknowledgements from the old one, so the lease continues.
 #[test]
 #[ignore = "needs root"]
-fn a_restart_under_majority_keeps_its_life() -> Result<()> {
+fn restart_keeps_incarnation_in_majority_mode() -> Result<()> {
     undisturbed(every_host_restarts_under_majority)
 }
 
@@ -470,10 +473,10 @@ fn every_host_restarts_under_majority() -> Result<()> {
     let mut plan = Plan::hosts(3);
     plan.definition.more = "partition: majority\n".to_owned();
     let lab = Lab::start(&plan)?;
-    // Other hosts answer their own queries in any case; a host without its lease answers none.
+    // The other hosts keep serving their own clients in any case, but a host that loses its lease serves none.
     let watch = Prober::new(lab.clients(), 100, 100).watch(Duration::from_millis(100))?;
     for host in lab.hosts() {
-        // A peer counts after it has acknowledged for an expiry.
+        // A peer counts towards the quorum only after it has been acknowledging for a full expiry period.
         std::thread::sleep(Duration::from_secs(5));
         let before = host.status()?;
         says(host, 0, &["restart"], &[&host.name(), "without interrupting traffic"])?;
@@ -489,8 +492,8 @@ fn every_host_restarts_under_majority() -> Result<()> {
     }
     let log = watch.stop()?;
     log.ensure_never_twice("through the restarts")?;
-    // A restart itself may lose some of a moment's queries. A host that loses its lease answers no client for more than an
-    // expiry: hundreds of queries.
+    // A restart may drop a few queries that are in flight. A host that lost its lease would serve no clients for longer
+    // than the expiry, which would drop hundreds.
     eprintln!("{} of {} queries were lost in three restarts", log.lost(), log.queries());
     onemac_test_env::ensure_on_time!(
         log.lost() * 200 <= log.queries(),
@@ -503,7 +506,7 @@ fn every_host_restarts_under_majority() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn an_agent_whose_run_directory_was_removed_answers_again() -> Result<()> {
+fn agent_recovers_from_removed_run_directory() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
     let (host, life) = (lab.host(1), lab.host(1).incarnation()?);
     std::fs::remove_dir_all(host.run_dir())?;

@@ -1,4 +1,4 @@
-//! The host's own address, its own connections, and packets of other machines: undisturbed.
+//! Tests that onemac does not affect a host's own address, its own connections, or packets for other machines.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -11,7 +11,7 @@ use onemac_test_env::{Capture, Host, Lab, Pinger, Plan, addr, client_v4, client_
 const PATIENCE: Duration = Duration::from_secs(20);
 const PORT: u16 = 9000;
 
-/// Connection to a host's own address that is used now and again.
+/// A long-lived connection to a host's own address that is used periodically.
 struct Line {
     stream: BufReader<TcpStream>,
     what: String,
@@ -50,7 +50,7 @@ impl Line {
 
 #[test]
 #[ignore = "needs root"]
-fn a_hosts_own_address_is_undisturbed_through_start_stop_kill_and_clean() -> Result<()> {
+fn host_address_is_unaffected_by_agent_lifecycle() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
     let host = lab.host(1);
     let _server = host.start_server(PORT)?;
@@ -63,7 +63,7 @@ fn a_hosts_own_address_is_undisturbed_through_start_stop_kill_and_clean() -> Res
     for address in addresses {
         pings.push(Pinger::start(lab.clients(), address, lab.dir())?);
         pings.push(Pinger::start(lab.neighbour(), address, lab.dir())?);
-        // Also from the host outwards.
+        // Also ping outwards from the host.
         let router: IpAddr = if address.is_ipv4() { addr::ROUTER4.into() } else { addr::ROUTER6.into() };
         pings.push(Pinger::start(host.netns(), router, lab.dir())?);
     }
@@ -71,7 +71,8 @@ fn a_hosts_own_address_is_undisturbed_through_start_stop_kill_and_clean() -> Res
         for line in &mut lines {
             line.use_it(when)?;
         }
-        // New connections work too; the neighbour has to ask for the host's MAC address again.
+        // New connections must work too. Flushing the cache forces the neighbour to resolve the host's MAC address
+        // again.
         lab.neighbour().ip("neigh flush all")?;
         for (client, address) in [(client_v4(2)[1], addresses[0]), (client_v6(2)[1], addresses[1])] {
             Line::open(&lab, client, host, address)
@@ -104,10 +105,10 @@ fn a_hosts_own_address_is_undisturbed_through_start_stop_kill_and_clean() -> Res
 
 #[test]
 #[ignore = "needs root"]
-fn hosts_that_are_routers_forward_nothing_that_was_flooded_to_them() -> Result<()> {
+fn routing_hosts_do_not_forward_flooded_frames() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3))?;
     for host in lab.hosts() {
-        // The strictest case: the host is a router, with redirects allowed as by default.
+        // The worst case is a host that forwards packets and has redirects enabled, which is the default.
         host.netns().sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv6.conf.all.forwarding", "1")])?;
     }
     lab.start_nameservers()?;
@@ -119,7 +120,8 @@ fn hosts_that_are_routers_forward_nothing_that_was_flooded_to_them() -> Result<(
         .map(|host| Capture::start(lab.switch().netns(), &host.port()))
         .collect::<Result<Vec<_>>>()?;
 
-    // A switch floods frames to unknown destinations: here to the cluster MAC, with packets for other machines.
+    // A switch floods frames with an unknown destination. These are sent to the cluster MAC, but carry packets for
+    // other machines.
     let wire = Injector::open(lab.neighbour(), "eth0")?;
     let (us, cluster) = (mac(addr::NEIGHBOUR_MAC), mac(addr::CLUSTER_MAC));
     let sources: [IpAddr; 2] = [addr::NEIGHBOUR4.into(), addr::NEIGHBOUR6.into()];
@@ -137,7 +139,7 @@ fn hosts_that_are_routers_forward_nothing_that_was_flooded_to_them() -> Result<(
             wire.send(&frames::udp_datagram(us, cluster, (source, 4000), (*target, 4001), b"astray"))?;
         }
     }
-    // The answer to a later packet for the shared address shows that the frames have arrived.
+    // A reply to a later packet for the VIP proves that the earlier frames have been delivered.
     let prober = onemac_test_env::dns::Prober::at(
         lab.neighbour(),
         vec![addr::NEIGHBOUR4.into(), addr::NEIGHBOUR6.into()],
@@ -153,7 +155,8 @@ fn hosts_that_are_routers_forward_nothing_that_was_flooded_to_them() -> Result<(
             host.name()
         );
         for frame in frames_seen.iter().filter(|frame| !frame.outgoing) {
-            // Copies, redirects (ICMP type 5, ICMPv6 type 137), errors that quote the packet: the capture would show all.
+            // The capture would show any forwarded copy, redirect (ICMP type 5, ICMPv6 type 137) or error that quotes
+            // the packet.
             ensure!(!astray(frame), "{} sent a copy, or an answer that quotes it: {frame:?}", host.name());
             let kind = frames::icmp(&frame.data).map(|(kind, _)| kind);
             let v4 = frames::addresses(&frame.data).is_some_and(|(from, _)| from.is_ipv4());

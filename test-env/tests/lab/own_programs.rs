@@ -1,4 +1,4 @@
-//! A host's own programs ask a shared address: they get the host that serves.
+//! Tests that local clients on a cluster host can connect to a VIP and reach a host that serves it.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
@@ -11,7 +11,7 @@ const PATIENCE: Duration = Duration::from_secs(40);
 const SHARED: u16 = 9000;
 const SINGLE: u16 = 9001;
 
-/// A connection of a program on a host, and the name of the host that answers it.
+/// A connection from a local client on a host, together with the name of the host that serves it.
 struct Asked {
     stream: BufReader<TcpStream>,
     by: String,
@@ -43,9 +43,9 @@ impl Asked {
 
 #[test]
 #[ignore = "needs root"]
-fn own_programs_get_the_host_that_serves_and_keep_their_connections() -> Result<()> {
+fn local_clients_reach_serving_host_and_keep_connections() -> Result<()> {
     let mut plan = Plan::hosts(3).lease("3s");
-    // The command asks the shared address, and must get its own host's server.
+    // The check command connects to the VIP, and must reach the server on its own host.
     let asks = format!("exec 3<>/dev/tcp/{}/{SHARED}", addr::VIP4);
     plan.definition.more = format!(
         "services:\n  - {{ name: web, ports: [{SHARED}], protocols: [tcp, udp], check: {{ type: exec, command: [/bin/bash, -c, {asks:?}] }} }}\n  \
@@ -85,7 +85,7 @@ fn own_programs_get_the_host_that_serves_and_keep_their_connections() -> Result<
     all_get(SINGLE, &|_| "h1".into())?;
     all_get(SHARED, &Host::name)?;
 
-    // Connections stay where they began, also those of a host to itself.
+    // Existing connections stay on their original host, including connections from a host to itself.
     let mut lines = Vec::new();
     for host in lab.hosts() {
         for vip in vips {
@@ -100,7 +100,8 @@ fn own_programs_get_the_host_that_serves_and_keep_their_connections() -> Result<
         ensure!(line.goes_on().is_ok(), "a {what} connection to {} broke", line.by);
     }
 
-    // Where the own server is gone, another host answers; the check still notices that it is gone, and that it is back.
+    // When the local server is down, another host serves the local clients. The health check must still detect both the
+    // failure and the recovery.
     let third = servers.pop();
     drop(third);
     lab.wait_until("h3 to ask another host", PATIENCE, || {
@@ -120,7 +121,7 @@ fn own_programs_get_the_host_that_serves_and_keep_their_connections() -> Result<
     Ok(())
 }
 
-/// Answers datagrams by the device on which they came, as OpenVPN's `multihome` does.
+/// A UDP server that replies on the interface on which each datagram arrived, as OpenVPN's `multihome` option does.
 const BY_DEVICE: &str = "import socket
 s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 s.setsockopt(0, 8, 1)
@@ -131,7 +132,7 @@ while True:
 
 #[test]
 #[ignore = "needs root"]
-fn own_programs_keep_their_ways_and_databases_have_one_writer() -> Result<()> {
+fn local_clients_keep_routes_and_reach_single_writer() -> Result<()> {
     let mut plan = Plan::hosts(2).lease("3s");
     let vips = [IpAddr::V4(addr::VIP4), Ipv4Addr::from(u32::from(addr::VIP4) + 1).into()];
     plan.definition.vips.push(vips[1]);
@@ -166,7 +167,7 @@ fn own_programs_keep_their_ways_and_databases_have_one_writer() -> Result<()> {
     gets(SINGLE, "h1")?;
     answers_by_device()?;
 
-    // Other programs remove routes. The agent has no routing rules.
+    // The agent restores routes that other programs remove, and installs no routing rules.
     let rules = || host.netns().run("ip", &["rule"]);
     let before = rules()?;
     ensure!(before.lines().count() == 3, "more rules than the kernel's own:\n{before}");
@@ -182,7 +183,8 @@ fn own_programs_keep_their_ways_and_databases_have_one_writer() -> Result<()> {
     let after = rules()?;
     ensure!(before == after, "before:\n{before}\nafter:\n{after}");
 
-    // Containers reach the server of their own host alone, and that of a database only while it serves.
+    // Containers can reach only the server on their own host. They can reach a database only while that host is the one
+    // serving it.
     let mut containers = Vec::new();
     for host in lab.hosts() {
         let container = Netns::create(&format!("{}c{}", lab.prefix(), host.name()))?;
@@ -202,7 +204,7 @@ fn own_programs_keep_their_ways_and_databases_have_one_writer() -> Result<()> {
     };
     containers_reach(SHARED, &["h1", "h2"])?;
 
-    // Without its agent a host must not go on writing to its own database.
+    // Once its agent is gone, a host must stop writing to its local database.
     let writer = Asked::ask(host, vips[0], SINGLE)?.by;
     let other = lab.hosts().iter().map(Host::name).find(|name| *name != writer).unwrap_or_default();
     containers_reach(SINGLE, &[&writer])?;

@@ -1,4 +1,4 @@
-//! Packets that are not a plain query: echo requests, fragments, ICMP errors about a connection.
+//! Tests packets other than plain queries: echo requests, fragments, and ICMP errors about a connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -17,7 +17,7 @@ fn vip_for(client: IpAddr) -> IpAddr {
     if client.is_ipv4() { addr::VIP4.into() } else { addr::VIP6.into() }
 }
 
-/// Returns the host that owns a client, by an agent's answer.
+/// Returns the host that owns a client, as reported by an agent.
 fn owner(lab: &Lab, client: IpAddr) -> Result<String> {
     let told = lab.host(1).onemac(&["owner", &client.to_string(), "--json"])?;
     ensure!(told.code == 0, "{told:?}");
@@ -27,7 +27,7 @@ fn owner(lab: &Lab, client: IpAddr) -> Result<String> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_ping_has_one_reply() -> Result<()> {
+fn ping_gets_exactly_one_reply() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(4).lease("3s"))?;
     lab.start_agents()?;
     lab.wait_settled()?;
@@ -49,21 +49,21 @@ fn a_ping_has_one_reply() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_datagram_in_fragments_reaches_one_host_whole() -> Result<()> {
+fn fragmented_datagram_is_reassembled_on_one_host() -> Result<()> {
     let (lab, _servers) = with_servers(Plan::hosts(4))?;
     fragments(&lab)
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_router_that_says_too_big_is_heard_by_the_host_with_the_connection_alone() -> Result<()> {
+fn packet_too_big_reaches_only_connection_owner() -> Result<()> {
     let (lab, _servers) = with_servers(narrow(Plan::hosts(4)))?;
     path_mtu(&lab)
 }
 
 #[test]
 #[ignore = "needs root"]
-fn both_are_so_by_a_group_address() -> Result<()> {
+fn fragments_and_path_mtu_work_in_multicast_modes() -> Result<()> {
     addr::GROUP_MODES.into_iter().try_for_each(|link| {
         let (lab, _servers) = with_servers(narrow(Plan::hosts(4).link(link)))?;
         path_mtu(&lab)?;
@@ -71,7 +71,7 @@ fn both_are_so_by_a_group_address() -> Result<()> {
     })
 }
 
-/// Adds a link to the way that the clients do not know of, and that is too narrow for the largest packets.
+/// Adds a link to the path whose MTU is too small for full-size packets and is unknown to the clients.
 fn narrow(plan: Plan) -> Plan {
     Plan { narrow_mtu: Some(1300), ..plan }
 }
@@ -96,7 +96,7 @@ fn fragments(lab: &Lab) -> Result<()> {
         served.insert(small.0);
     }
     assert!(served.len() > 1, "one host served all: {served:?}");
-    // Every host must have dropped the others' fragments before reassembling any.
+    // Every host must drop fragments that belong to other hosts before reassembly starts.
     for host in lab.hosts() {
         let counters = host.netns().run("nstat", &["-asz", "IpReasmFails", "Ip6ReasmFails"])?;
         for line in counters.lines().filter(|line| line.contains("ReasmFails")) {
@@ -106,7 +106,7 @@ fn fragments(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Rules behind those of onemac that collect the clients of such errors, as raw bytes.
+/// Rules that run after onemac's and record, as raw bytes, the clients named in "packet too big" errors.
 const HEARD: &str = "table inet heard {
     set four { typeof @th,192,32; size 1024; flags dynamic; }
     set six { typeof @th,256,128; size 1024; flags dynamic; }
@@ -117,7 +117,7 @@ const HEARD: &str = "table inet heard {
     }
 }";
 
-/// Returns an address as nft lists raw bytes.
+/// Formats an address the way nft lists raw bytes.
 fn as_number(address: IpAddr) -> String {
     match address {
         IpAddr::V4(v4) => format!("{:#x}", u32::from(v4)),
@@ -125,17 +125,18 @@ fn as_number(address: IpAddr) -> String {
     }
 }
 
-/// Counts ICMP errors about too large packets, by the client that the refused packet was for.
+/// Counts ICMP "packet too big" errors by the client that the oversized packet was addressed to.
 fn too_big(frames: &[Frame]) -> BTreeMap<IpAddr, usize> {
     let mut seen = BTreeMap::new();
     for frame in frames.iter().filter(|frame| !frame.outgoing) {
         let Some((kind, message)) = frames::icmp(&frame.data) else { continue };
         let client = match frames::addresses(&frame.data) {
-            // Type 3, code 4; the quoted header's destination begins at byte 8 + 16.
+            // Fragmentation needed (type 3, code 4). The destination address in the quoted header starts at byte 8 +
+            // 16.
             Some((IpAddr::V4(_), _)) if kind == 3 && message.get(1) == Some(&4) => {
                 message.get(24..28).and_then(|bytes| <[u8; 4]>::try_from(bytes).ok()).map(IpAddr::from)
             }
-            // Packet too big; the quoted header's destination begins at byte 8 + 24.
+            // Packet too big. The destination address in the quoted header starts at byte 8 + 24.
             Some((IpAddr::V6(_), _)) if kind == 2 => {
                 message.get(32..48).and_then(|bytes| <[u8; 16]>::try_from(bytes).ok()).map(IpAddr::from)
             }
@@ -149,7 +150,7 @@ fn too_big(frames: &[Frame]) -> BTreeMap<IpAddr, usize> {
 }
 
 fn path_mtu(lab: &Lab) -> Result<()> {
-    // The far router's own addresses belong to some host too; the test needs clients of other hosts.
+    // The far router's own addresses also hash to some host. The test needs clients that belong to a different one.
     let strangers = [owner(lab, "203.0.113.2".parse()?)?, owner(lab, "2001:db8:0:2::2".parse()?)?];
     let mut clients = Vec::new();
     for (all, stranger) in [(client_v4(40), &strangers[0]), (client_v6(40), &strangers[1])] {

@@ -1,4 +1,4 @@
-//! The wire fails between hosts, not the hosts: which side serves, and that no client gets two answers.
+//! Tests network partitions between healthy hosts: which side keeps serving, and that no client gets duplicate replies.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ fn prober(lab: &Lab) -> Prober {
     Prober::new(lab.clients(), 100, 100)
 }
 
-/// Waits until these hosts own every slice between them, and the others own `rest` between them.
+/// Waits until the given hosts together own all slices, and the remaining hosts together own `rest` slices.
 fn wait_owned(lab: &Lab, what: &str, hosts: &[usize], rest: u64) -> Result<()> {
     let all = u64::from(lab.definition().slices);
     lab.wait_until(what, PATIENCE, || {
@@ -31,7 +31,7 @@ fn wait_owned(lab: &Lab, what: &str, hosts: &[usize], rest: u64) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_host_without_its_cable_holds_nothing_and_comes_back_as_a_newcomer() -> Result<()> {
+fn unplugged_host_releases_slices_and_rejoins() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     let watch = prober(&lab).watch(EVERY)?;
     lab.host(1).set_cable(false)?;
@@ -47,7 +47,7 @@ fn a_host_without_its_cable_holds_nothing_and_comes_back_as_a_newcomer() -> Resu
 
 #[test]
 #[ignore = "needs root"]
-fn the_smaller_side_falls_silent_where_the_majority_is_to_serve() -> Result<()> {
+fn minority_stops_serving_in_majority_mode() -> Result<()> {
     let mut plan = Plan::hosts(3);
     plan.definition.more = "partition: majority\n".to_owned();
     let lab = Lab::start(&plan)?;
@@ -66,13 +66,13 @@ fn the_smaller_side_falls_silent_where_the_majority_is_to_serve() -> Result<()> 
 
 #[test]
 #[ignore = "needs root"]
-fn both_sides_serve_where_each_has_its_own_clients() -> Result<()> {
-    // The router and its clients are on the side of h2 and h3; h1's side has the neighbour.
+fn both_partitions_serve_their_own_clients() -> Result<()> {
+    // The router and its clients are on the same side as h2 and h3. The neighbour is on h1's side.
     let lab = Lab::start(&Plan::hosts(3))?;
     let watch = prober(&lab).watch(EVERY)?;
     lab.switch().part(&["h1", "lan"], &["h2", "h3", "router"], "")?;
     let all = u64::from(lab.definition().slices);
-    // Clients ask on h1's side too, since a host that receives nothing serves no client.
+    // Generate client traffic on h1's side too, because a host that receives nothing stops serving.
     let neighbours = onemac_test_env::neighbour_v4(20).into_iter().map(Into::into);
     let near = Prober::at(lab.neighbour(), neighbours.collect());
     let asking = near.watch(EVERY)?;
@@ -90,7 +90,8 @@ fn both_sides_serve_where_each_has_its_own_clients() -> Result<()> {
     let settled = Instant::now();
     sleep(EVERY * 5);
     let log = watch.stop()?;
-    // Until the sides hear each other again, every client reaches both for a moment. At no other time may there be two answers.
+    // After the partition heals, clients briefly reach both sides until the hosts reconnect. Duplicate replies are not
+    // allowed at any other time.
     let elsewhen: Vec<_> = log
         .clients
         .iter()
@@ -104,28 +105,29 @@ fn both_sides_serve_where_each_has_its_own_clients() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_cut_gossip_network_is_no_cut_cluster() -> Result<()> {
+fn gossip_failure_does_not_split_cluster() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3).lease("3s"))?;
     let before = lab.wait_served("before", &["h1", "h2", "h3"])?;
     let watch = prober(&lab).watch(EVERY)?;
-    // Gossip of h1 is lost both ways; every other frame passes, as between hosts that gossip elsewhere.
+    // Drop h1's gossip in both directions and pass all other frames, as if a separate gossip network had failed.
     lab.switch().part(&["h1"], &["h2", "h3"], "ip daddr != 192.0.2.53 udp dport 7946")?;
-    // Several times the expiry, in which a split would show.
+    // Wait several times the expiry, which is long enough for a split brain to show.
     sleep(Duration::from_secs(12));
     lab.wait_settled()?;
     let log = watch.stop()?;
     log.ensure_never_twice("without gossip")?;
-    // A share that moved, even once, would have cost each of its clients several queries.
+    // If slices had moved even once, each affected client would have lost several queries.
     ensure!(log.lost() * 100 <= log.queries(), "{} of {} queries were lost", log.lost(), log.queries());
     let after = lab.wait_served("without gossip", &["h1", "h2", "h3"])?;
     assert_eq!(before.shares(), after.shares());
     Ok(())
 }
 
-/// Before a leave the operator learns what it costs the remaining hosts, and the log shows it.
+/// The status warns in advance if stopping a host would cause an outage, and the warning is logged before the host
+/// leaves.
 #[test]
 #[ignore = "needs root"]
-fn a_leave_after_which_nobody_serves_says_so_before() -> Result<()> {
+fn warns_before_leave_that_loses_quorum() -> Result<()> {
     let mut plan = Plan::hosts(2);
     plan.definition.more = "partition: majority\n".to_owned();
     let lab = Lab::start(&plan)?;
@@ -147,10 +149,10 @@ fn a_leave_after_which_nobody_serves_says_so_before() -> Result<()> {
     Ok(())
 }
 
-/// A host that knows the secret and runs with another definition has no part in this cluster.
+/// A host that knows the secret but runs with a different configuration is not a member of this cluster.
 #[test]
 #[ignore = "needs root"]
-fn a_host_that_is_in_nobodys_definition_is_not_listened_to() -> Result<()> {
+fn unconfigured_host_is_ignored() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease("3s"))?;
     let mut without = lab.definition().clone();
     without.hosts.pop();
@@ -173,7 +175,7 @@ fn a_host_that_is_in_nobodys_definition_is_not_listened_to() -> Result<()> {
     for host in ours {
         lab.wait_until(told, PATIENCE, || Ok(host.status()?["problems"].to_string().contains(told)))?;
     }
-    // Longer than a lease.
+    // Keep checking for longer than a lease.
     let until = Instant::now() + Duration::from_secs(5);
     while Instant::now() < until {
         serve()?;

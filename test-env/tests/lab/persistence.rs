@@ -1,5 +1,5 @@
-//! Clients stay with their real servers for the time of `persistence`, whatever happens to the other servers, as with the
-//! kernel's IPVS.
+//! Tests that clients stay on their real server for the `persistence` timeout regardless of changes to other servers,
+//! as with the kernel's IPVS.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Returns the server that answers each of these clients: all ask at once.
+/// Sends a request from each client in a single batch, and returns the server that handled each one.
 fn answered(lab: &Lab, clients: &[IpAddr], port: u16) -> Result<Vec<String>> {
     let ask = |client: &IpAddr| {
         let vip = if client.is_ipv4() { addr::VIP4.to_string() } else { format!("[{}]", addr::VIP6) };
@@ -80,7 +80,7 @@ fn clients_stay(method: &str) -> Result<()> {
         command(&["drain", &address.to_string()])?;
     }
     wait_servers(&lab, 8, 6)?;
-    // The kernels' rules follow the directors' decisions.
+    // Wait until the kernel rules reflect the directors' decisions.
     lab.wait_until("new clients to leave the drained server alone", PATIENCE, || {
         let new: Vec<IpAddr> = client_v4(60).split_off(30);
         Ok(!answered(&lab, &new, 80)?.contains(&"s3".into()))
@@ -93,7 +93,7 @@ fn clients_stay(method: &str) -> Result<()> {
         "clients have other servers at another port:\n{before:?}\n{at_other_port:?}"
     );
 
-    // Clients of a dead server are released.
+    // Clients of a failed server move to other servers.
     servers[2].stop_web()?;
     wait_servers(&lab, 6, 6)?;
     lab.wait_until("other servers", PATIENCE, || Ok(!answered(&lab, &clients, 80)?.contains(&"s3".into())))?;

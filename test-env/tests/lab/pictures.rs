@@ -1,5 +1,5 @@
-//! Pictures of `onemac top` and of the page: in a real terminal and a real browser, on one host of a cluster that goes through
-//! its possible states.
+//! Takes screenshots of `onemac top` in a real terminal and of the status page in a real browser, on one host of a
+//! cluster that is driven through its possible states.
 
 use std::fs;
 use std::path::PathBuf;
@@ -12,18 +12,18 @@ use serde_json::json;
 const PATIENCE: Duration = Duration::from_secs(60);
 const PAGE: &str = "http://127.0.0.1:9946/";
 
-/// Script that returns the age of the newest event about a host that is gone, by the page; null if it has none.
+/// A script that returns the age of the page's latest host-down event, or null if there is none.
 const SINCE_GONE: &str = "(() => {
     const gone = [...document.querySelectorAll('.events li')].find((it) => it.textContent.includes('h2 is down'));
     return gone ? Date.now() - Date.parse(gone.querySelector('time').dateTime) : null;
 })()";
 
-/// Both pictures of a lab as its first host sees it.
+/// The terminal and browser views of a lab, as seen from its first host.
 struct Pictures<'a> {
     lab: &'a Lab,
     browser: Browser,
     top: Terminal,
-    /// Directory where the pictures are kept for people.
+    /// Directory in which the screenshots are saved for manual review.
     kept: PathBuf,
 }
 
@@ -39,7 +39,7 @@ impl<'a> Pictures<'a> {
         Ok(Pictures { lab, browser, top: Terminal::run(&top, lab.dir())?, kept })
     }
 
-    /// Waits until the terminal and the page show all these words, and keeps both pictures.
+    /// Waits until the terminal and the page show the expected text, then saves a screenshot of each.
     fn show(&mut self, state: &str, in_both: &[&str], on_page: &[&str], in_top: &[&str]) -> Result<()> {
         let mut screen = String::new();
         self.lab.wait_until(&format!("top to show: {state}"), PATIENCE, || {
@@ -69,7 +69,7 @@ impl<'a> Pictures<'a> {
     }
 }
 
-/// Starts `hosts` hosts that serve, each with the page.
+/// Starts a cluster of `hosts` hosts with the status page enabled.
 fn with_page(hosts: u8) -> Result<Lab> {
     let mut plan = Plan::hosts(hosts);
     plan.definition.more = "metrics: { listen: \"127.0.0.1:9946\" }\n".to_owned();
@@ -79,7 +79,7 @@ fn with_page(hosts: u8) -> Result<Lab> {
     Ok(lab)
 }
 
-/// Whether a text has all these words, regardless of line breaks.
+/// Checks that the text contains all the given strings, ignoring line breaks.
 fn has(text: &str, words: &[&str]) -> Result<bool> {
     let flat = text.split_whitespace().collect::<Vec<_>>().join(" ");
     let missing: Vec<_> = words.iter().filter(|words| !flat.contains(**words)).collect();
@@ -87,11 +87,11 @@ fn has(text: &str, words: &[&str]) -> Result<bool> {
     Ok(true)
 }
 
-/// Restarts an agent with other files.
+/// Kills an agent, lets `files` change its files, and starts it again.
 fn start_with(host: &Host, files: impl FnOnce() -> Result<()>) -> Result<()> {
     host.kill_agent();
     files()?;
-    // As after a boot: there is no incarnation to continue.
+    // Clear the run directory, as a reboot would, so that there is no incarnation to resume.
     fs::remove_dir_all(host.run_dir())?;
     fs::create_dir_all(host.run_dir())?;
     host.start_agent()
@@ -99,7 +99,7 @@ fn start_with(host: &Host, files: impl FnOnce() -> Result<()>) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn the_terminal_and_the_page_show_the_state_of_the_cluster() -> Result<()> {
+fn top_and_status_page_show_cluster_state() -> Result<()> {
     let lab = with_page(3)?;
     let definition = lab.definition();
     let mut pictures = Pictures::open(&lab)?;
@@ -127,7 +127,7 @@ fn the_terminal_and_the_page_show_the_state_of_the_cluster() -> Result<()> {
     second.power_on()?;
     pictures.well()?;
 
-    // The keys of `top` itself send the command.
+    // Issue the command with the key bindings of `top`.
     pictures.top.press(&["End", "d"])?;
     lab.wait_until("the question", PATIENCE, || has(&pictures.top.text()?, &["y/n Drain h3?"]))?;
     pictures.top.press(&["y"])?;
@@ -138,7 +138,7 @@ fn the_terminal_and_the_page_show_the_state_of_the_cluster() -> Result<()> {
     pictures.top.press(&["r", "y"])?;
     pictures.well()?;
 
-    // The host receives no frames of other machines.
+    // Block all frames from other machines to this host.
     let rules = format!(
         "add table netdev deaf; add chain netdev deaf out {{ type filter hook egress device {} priority 0; policy drop; }}",
         here.port()
@@ -177,10 +177,10 @@ fn the_terminal_and_the_page_show_the_state_of_the_cluster() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn the_page_fits_a_phone_and_the_night_and_asks_nobody_else() -> Result<()> {
+fn page_is_responsive_self_contained_and_has_dark_mode() -> Result<()> {
     let lab = with_page(2)?;
     let mut browser = Browser::open(lab.host(1).netns(), lab.dir(), PAGE)?;
-    // The text is there before its style.
+    // The text appears before the styles are applied, so also wait for the page to finish loading.
     lab.wait_until("the page", PATIENCE, || {
         Ok(has(&browser.text()?, &["No warnings"])? && browser.value("document.readyState")? == "complete")
     })?;

@@ -1,4 +1,4 @@
-//! An address for each host, as two VRRP instances with crossed priorities have it.
+//! Tests a setup with one preferred VIP per host, like two VRRP instances with crossed priorities.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -12,7 +12,7 @@ const SECOND: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 54);
 
 #[test]
 #[ignore = "needs root"]
-fn two_hosts_swap_their_addresses_and_return() -> Result<()> {
+fn crossed_vips_fail_over_and_back() -> Result<()> {
     let mut plan = Plan::hosts(2).lease("3s");
     plan.definition.vips = vec![addr::VIP4.into(), SECOND.into(), addr::VIP6.into()];
     let service = |name: &str, vips: &str, hosts: &str| {
@@ -46,7 +46,7 @@ fn two_hosts_swap_their_addresses_and_return() -> Result<()> {
         })
     };
     all_get(["h1", "h2"])?;
-    // One host answers what has no port, too.
+    // Traffic without a port, such as ping, is also handled by exactly one host.
     for vip in plan.definition.vips {
         let pings = Pinger::start(lab.clients(), vip, lab.dir())?;
         std::thread::sleep(Duration::from_secs(1));

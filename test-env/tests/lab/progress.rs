@@ -1,4 +1,4 @@
-//! Long work shows its progress to people, and only results to programs.
+//! Tests that long-running commands show progress on a terminal, and print only results otherwise.
 
 use std::process::Command;
 use std::time::Duration;
@@ -16,7 +16,7 @@ fn bench() -> Command {
 
 #[test]
 #[ignore = "needs root"]
-fn a_bench_tells_how_far_it_is_on_a_terminal_alone() -> Result<()> {
+fn benchmark_shows_progress_only_on_a_terminal() -> Result<()> {
     // The lab is only needed for its directory.
     let lab = Lab::build(&Plan::hosts(1))?;
     let terminal = Terminal::run(&bench(), lab.dir())?;
@@ -28,7 +28,7 @@ fn a_bench_tells_how_far_it_is_on_a_terminal_alone() -> Result<()> {
     let ended = bench().output()?;
     let (results, errors) = (String::from_utf8(ended.stdout)?, String::from_utf8(ended.stderr)?);
     ensure!(results.starts_with("calm, 5 s: ") && !results.contains("measuring"), "{results}");
-    // A busy machine may miss the goal.
+    // A busy machine may miss the performance target.
     ensure!(errors.is_empty() || errors == "the target was missed\n", "{errors}");
     Ok(())
 }
