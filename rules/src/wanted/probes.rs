@@ -1,11 +1,11 @@
-//! Delivery probes: packets that the hosts send each other as clients would, to test that they arrive. They pass in any
-//! slice.
+//! Rules for delivery probes, which hosts send to each other the way a client would, to test that traffic arrives.
+//! Probes are accepted in any slice.
 //!
-//! A probe has an IP option, which is padding. So it is not plain and meets the second look, behind the rule that drops
-//! other hosts' packets: no rejected packet of a client pays for probes.
+//! A probe carries a padding IP option, so it takes the slow path. That comes after the rule that drops other hosts'
+//! packets, so probes add no cost to rejected client packets.
 //!
-//! The kernel keeps the times at which probes came in by the service device, and on demand to the input rules. If they do not
-//! reach the agent's socket, this tells where they were lost.
+//! The kernel records when probes arrive on the service interface and, on demand, when they reach the input rules. If
+//! they do not reach the agent's socket, this shows where they were lost.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,27 +19,29 @@ use super::{
 };
 use crate::model::*;
 
-/// Sets, in both tables, of the addresses from which probes came.
+/// Sets of the source addresses of received probes. They exist in both tables.
 pub(crate) const PROBED: [&str; 2] = ["probed4", "probed6"];
-/// Time for which these are kept: longer than the time between two probes of a host, in a cluster of any size.
+/// How long an address stays in these sets. This is longer than a host's probe interval in a cluster of any size.
 pub(crate) const PROBED_FOR: Duration = Duration::from_secs(60);
-/// Set of the MAC addresses from which probes are taken.
+/// Set of the MAC addresses from which probes are accepted.
 pub(crate) const HOSTS: &str = "hosts";
-/// Size of that set: more than a definition has hosts.
+/// Capacity of the host set, which exceeds the number of hosts in any configuration.
 const HOSTS_MAX: usize = 1024;
 /// The first byte of a probe's IPv4 header: version 4, 6 words.
 const IP4_WITH_OPTION: u8 = 0x46;
-/// Maximum number of probes per second: far more than all hosts send, and little work for the reader.
+/// Maximum number of probes accepted per second. This is far more than all hosts send, yet cheap for the receiver to
+/// process.
 const PER_SECOND: u32 = 100;
 
-/// Delivery probes that pass.
+/// Describes the delivery probes to accept.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Probes {
-    /// The UDP port that they go to.
+    /// Destination UDP port of the probes.
     pub port: u16,
     /// The other hosts' own MAC addresses.
     pub hosts: BTreeSet<MacAddr>,
-    /// Whether the kernel records those that come to the input rules. That costs every packet of the host a chain.
+    /// Whether the kernel records probes that reach the input rules. This adds a chain to the path of every packet on
+    /// the host.
     pub traced: bool,
 }
 
@@ -53,7 +55,7 @@ impl Probes {
     }
 }
 
-/// Changes of the set of hosts.
+/// Returns the edit that updates the set of probing hosts.
 pub(super) fn edit(from: &Wanted, to: &Wanted) -> Option<Edit> {
     let (from, to) = from.probes.as_ref().zip(to.probes.as_ref())?;
     let new = |of: &Probes, than: &Probes| {
@@ -64,11 +66,12 @@ pub(super) fn edit(from: &Wanted, to: &Wanted) -> Option<Edit> {
 }
 
 impl Plan<'_> {
-    /// Rule before the second look that lets probes pass; `from`, the field of their source, tells the IP version.
+    /// Returns the rule that accepts probes at the start of the slow path. `from` is the source address field, which
+    /// selects the IP version.
     pub(super) fn probes_pass(&self, from: Field) -> Option<Rule> {
         let port = self.wanted.probes.as_ref()?.port;
         let (protocol, set) = if from == Field::IpSaddr { (IP, PROBED[0]) } else { (IP6, PROBED[1]) };
-        // Probes must not go to the real servers of the service that has the port.
+        // Probes must not be forwarded to the real servers of a service that covers their port.
         let to = if self.forwards(Forwarding::Direct).next().is_some() { HERE } else { DELIVERED };
         Some(rule(
             "Accept delivery probes from other hosts in any slice. They test whether VIP traffic reaches \
@@ -85,7 +88,7 @@ impl Plan<'_> {
         ))
     }
 
-    /// Set of the hosts whose probes pass.
+    /// Builds the set of hosts whose probes are accepted.
     pub(super) fn probing_hosts(&self) -> Option<Set> {
         let probes = self.wanted.probes.as_ref()?;
         Some(Set {
@@ -101,7 +104,7 @@ impl Plan<'_> {
         })
     }
 
-    /// Sets of the addresses whose probes came as far as `place`.
+    /// Builds the sets of the addresses whose probes reached `place`.
     pub(super) fn probed(&self, place: &str) -> Vec<Set> {
         let [v4, v6] = [(PROBED[0], KeyType::Ipv4), (PROBED[1], KeyType::Ipv6)];
         let there = [(!self.vips4.is_empty(), v4), (!self.vips6.is_empty(), v6)];
@@ -120,7 +123,8 @@ impl Plan<'_> {
         wanted.map(|(_, of)| set(of)).collect()
     }
 
-    /// Rules before those that forward all other ports by one of these methods. No service names the probes' port.
+    /// Returns the rules that keep probes local if the catch-all service is forwarded by a method that `forwards`
+    /// selects. No other service lists the probe port.
     pub(super) fn probes_stay(&self, forwards: impl Fn(Forwarding) -> bool) -> Vec<Rule> {
         let Some(Probes { port, .. }) = self.wanted.probes else { return Vec::new() };
         match self.wanted.forward_of(&self.rest).is_some_and(|forward| forwards(forward.method)) {
@@ -129,8 +133,8 @@ impl Plan<'_> {
         }
     }
 
-    /// A rule for the probes of each IP version. The test that excludes nearly all other packets comes first: a header
-    /// with one word of options, or with such behind it.
+    /// Builds a rule that matches probes for each IP version. The match that excludes nearly all other packets comes
+    /// first: one word of IPv4 options, or an IPv6 destination options header.
     fn for_probes(&self, port: u16, why: &str, [then4, then6]: [Statement; 2]) -> Vec<Rule> {
         let probes = |(field, is): (RawField, u8), daddr, vips: &str, then| {
             let statements = vec![
@@ -151,7 +155,7 @@ impl Plan<'_> {
         rules
     }
 
-    /// Chain that records probes before the input rules of any firewall.
+    /// Builds the chain that records probes before the input rules of any firewall.
     pub(super) fn probes_in(&self) -> Option<Chain> {
         let port = self.wanted.probes.as_ref().filter(|probes| probes.traced)?.port;
         let keep = [(Field::IpSaddr, PROBED[0]), (Field::Ip6Saddr, PROBED[1])]

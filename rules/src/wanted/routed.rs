@@ -1,4 +1,4 @@
-//! Packets that clients send to the shared MAC address for other addresses, where it is their router's.
+//! Handles packets that clients send to the cluster MAC for other destinations, because they use a VIP as their router.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ impl Plan<'_> {
         self.versions().filter(|_| !self.wanted.router).map(|version| set(version.is_v4)).collect()
     }
 
-    /// Rules that record the packets which only a router would accept, so that the agent can warn about them.
+    /// Returns the rules that record packets which only a router would accept, so that the agent can warn about them.
     pub(super) fn note_transit(&self) -> Vec<Rule> {
         let note = |is_v4: bool| {
             let destination = if is_v4 { Field::IpDaddr } else { Field::Ip6Daddr };
@@ -50,7 +50,7 @@ impl Plan<'_> {
         self.versions().filter(|_| !self.wanted.router).map(|version| note(version.is_v4)).collect()
     }
 
-    /// Rule that leads what is left for the shared MAC address to the chain below.
+    /// Returns the rule that sends the remaining frames for the cluster MAC to the `routed` chain.
     pub(super) fn for_router(&self) -> Option<Rule> {
         let for_cluster =
             Statement::Compare(Expr::Field(Field::EtherDaddr), Op::Eq, Value::Mac(self.wanted.cluster_mac));
@@ -63,8 +63,9 @@ impl Plan<'_> {
         })
     }
 
-    /// Chain for packets to other addresses. They belong to the service that takes the rest, whatever their ports, so that
-    /// a client has one way out. Its connections are known to conntrack, like those that end here.
+    /// Builds the chain for packets to other destinations. They belong to the catch-all service regardless of port, so
+    /// that all of a client's traffic leaves through one host. Conntrack tracks these connections like those that
+    /// terminate locally.
     pub(super) fn routed(&self) -> Option<Chain> {
         let mut rules = Vec::new();
         for (of, error) in self.versions().zip(self.icmp_errors()) {

@@ -1,4 +1,4 @@
-//! States of slices, and their elements in the map of slices.
+//! Slice states, and the elements that represent them in the slice map.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,83 +6,88 @@ use std::net::IpAddr;
 use super::{HEIR, INCOMING, LEASED, MOVING, RELAYING, SHARED, TAKING};
 use crate::model::*;
 
-/// State of a slice on this host, which decides about its packets. docs/internals/handover.md shows a slice's way from host to host.
+/// State of a slice on this host, which determines what happens to its packets. docs/internals/handover.md shows how a
+/// slice moves between hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SliceState {
-    /// Another host's: dropped.
+    /// The slice belongs to another host, and its packets are dropped.
     #[default]
     Foreign,
-    /// Accepted; the stack resets unknown connections.
+    /// Packets are accepted, and the TCP stack resets unknown connections.
     Own,
-    /// Accepted, but TCP that neither opens a connection nor belongs to one here is dropped in silence: it
-    /// may live on the host that had the slice before.
+    /// Packets are accepted, except TCP segments that neither open a connection nor belong to a local one. Those are
+    /// dropped silently, because their connection may be on the slice's previous owner.
     Shared,
-    /// As own, for a slice whose owner has died while another host still has connections of it: TCP segments of the
-    /// clients in [`Wanted::elsewhere`](super::Wanted::elsewhere) that open nothing are treated as in shared. All
-    /// other clients of the dead host get a reset.
+    /// Like `Own`, for a slice whose owner has failed while another host still has connections in it. Non-SYN segments
+    /// from the clients in [`Wanted::elsewhere`](super::Wanted::elsewhere) are treated as in `Shared`. All other
+    /// clients of the failed host get a reset.
     Heir,
-    /// As shared; besides, packets that the former owner relays are accepted, and of each packet that comes
-    /// both by itself and relayed the second is dropped.
+    /// Like `Shared`, but packets relayed by the previous owner are also accepted. If a packet arrives both directly
+    /// and relayed, the second copy is dropped.
     Taking,
-    /// Only packets of a TCP connection here are accepted.
+    /// Only packets of local TCP connections are accepted.
     Moving,
-    /// As moving; packets that may be new are relayed to the host with this MAC address. Questions for the address
-    /// (ARP, neighbour solicitations) are answered here.
+    /// Like `Moving`, but packets that may start a new flow are relayed to the host with this MAC address. ARP requests
+    /// and neighbour solicitations are still answered locally.
     Relaying(MacAddr),
-    /// Only packets to this host's own MAC address, which another host relays, and packets of a TCP connection here are
+    /// Only packets of local TCP connections, and packets that another host relays to this host's own MAC address, are
     /// accepted.
     Incoming,
 }
 
-/// Properties of a client that decide about its slice. Packets without a client's port, or without it in every
-/// fragment, go by the address alone: ARP, neighbour discovery, echo requests, fragments, protocols other than TCP and
-/// UDP.
+/// Which properties of a client determine its slice.
+///
+/// Packets that have no client port, or do not have it in every fragment, are hashed by address alone. This applies to
+/// ARP, neighbour discovery, echo requests, fragments, and protocols other than TCP and UDP.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Affinity {
-    /// Its whole address.
+    /// The client's full address.
     #[default]
     Client,
-    /// Its network: the first 24 bits of an IPv4 address, the first 64 of an IPv6 address.
+    /// The client's subnet: the first 24 bits of an IPv4 address, or the first 64 bits of an IPv6 address.
     Network,
-    /// Its whole address and its TCP or UDP port.
+    /// The client's full address and its TCP or UDP port.
     ClientPort,
 }
 
-/// A part of the traffic for the shared addresses, with slices of its own.
+/// A subset of the VIP traffic that has its own slices.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
-    /// Its name; letters, digits and hyphens.
+    /// Name of the service, consisting of letters, digits and hyphens.
     pub name: String,
-    /// Whether its TCP connections are followed, so that they survive when slices move. Without that the rules do not
-    /// use conntrack, and [`SliceState::Shared`] and [`SliceState::Heir`] are as own, [`SliceState::Moving`] as
-    /// foreign.
+    /// Whether the service's TCP connections are tracked, so that they survive when slices move. If not, the rules do
+    /// not use conntrack, [`SliceState::Shared`] and [`SliceState::Heir`] behave like `Own`, and [`SliceState::Moving`]
+    /// behaves like `Foreign`.
     pub tracked: bool,
-    /// Whether conntrack sees its TCP connections although they are not followed: they end when slices move,
-    /// and [`SliceState::Relaying`] is as foreign.
+    /// Whether the service's TCP connections pass through conntrack but are not preserved. They end when slices move,
+    /// and [`SliceState::Relaying`] behaves like `Foreign`.
     pub cut: bool,
-    /// Whether conntrack sees its datagrams, for NAT on the shared addresses. Without that the rules exclude them from
-    /// conntrack where connections of any service are followed, and else do not mention conntrack.
+    /// Whether the service's datagrams pass through conntrack, which NAT on the VIPs requires. If not, the rules exempt
+    /// them from conntrack when any service is tracked, and otherwise do not use conntrack at all.
     pub datagrams_tracked: bool,
-    /// Whether its datagrams are treated as segments of connections, so that sessions survive when slices move. They must be
-    /// tracked, and the service too.
+    /// Whether datagrams are treated like segments of a connection, so that sessions survive when slices move. Requires
+    /// both `datagrams_tracked` and `tracked`.
     pub sessions: bool,
-    /// The ports that it takes; `None` is everything that no other service takes, and with it packets without a port:
-    /// ARP, neighbour discovery, ICMP, fragments. Exactly one service of a host has `None`. A port that two services
-    /// name for one address is the first one's. `Some` without a port is everything for [`vips`](Self::vips); not with
-    /// [`Affinity::ClientPort`], nor forwarded.
+    /// The ports that the service covers. If two services list the same port on the same VIP, the first one wins.
+    ///
+    /// `None` marks the catch-all service, of which a host has exactly one. It gets everything that no other service
+    /// matches, including packets without a port (ARP, neighbour discovery, ICMP and fragments).
+    ///
+    /// An empty list matches all traffic for [`vips`](Self::vips). It cannot be combined with [`Affinity::ClientPort`]
+    /// or with forwarding.
     pub ports: Option<Vec<(Protocol, u16)>>,
-    /// Protocols without ports that it takes too, as numbers in IP headers and by name. Only with ports.
+    /// Protocols without ports that the service also covers, as IP protocol number and name. Requires `ports`.
     pub portless: Vec<(u8, &'static str)>,
-    /// Shared addresses on which it takes its ports; empty: all. Only with ports.
+    /// The VIPs on which the service's ports apply, or empty for all VIPs. Requires `ports`.
     pub vips: Vec<IpAddr>,
-    /// Properties of a client that decide about its slice.
+    /// Which properties of a client determine its slice.
     pub affinity: Affinity,
-    /// State of each slice; a missing one is foreign.
+    /// State of each slice. Slices that are not listed are foreign.
     pub slices: BTreeMap<u32, SliceState>,
 }
 
 impl Service {
-    /// A service that takes all packets for the shared addresses, with all slices foreign.
+    /// Creates a catch-all service in which all slices are foreign.
     pub fn everything(name: &str, tracked: bool) -> Self {
         let (affinity, slices) = (Affinity::default(), BTreeMap::new());
         let (ports, portless, vips) = (None, Vec::new(), Vec::new());
@@ -101,29 +106,29 @@ impl Service {
         }
     }
 
-    /// State of a slice.
+    /// Returns the state of a slice.
     pub fn state(&self, slice: u32) -> SliceState {
         self.slices.get(&slice).copied().unwrap_or_default()
     }
 
-    /// The same service with these slices as own and all others foreign.
+    /// Returns a copy of the service in which these slices are owned and all others are foreign.
     pub fn owning(&self, slices: impl IntoIterator<Item = u32>) -> Self {
         let slices = slices.into_iter().map(|n| (n, SliceState::Own)).collect();
         Self { slices, ..self.clone() }
     }
 
-    /// Whether new packets of any slice are accepted.
+    /// Whether any slice accepts new flows.
     pub fn accepts(&self) -> bool {
         use SliceState::*;
         self.slices.values().any(|state| matches!(state, Own | Shared | Heir | Taking))
     }
 
-    /// Whether the rules drop all packets of this slice, without another test.
+    /// Whether the rules drop all packets of this slice unconditionally.
     pub fn rejects(&self, slice: u32) -> bool {
         self.slice_element(slice).data == Some(Data::Verdict(Verdict::Drop))
     }
 
-    /// Whether both have the same maps and chains.
+    /// Whether both services produce the same maps and chains.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         let rules = |service: &Self| {
             (service.tracked, service.cut, service.datagrams_tracked, service.sessions, service.affinity)
@@ -132,18 +137,18 @@ impl Service {
         self.name == other.name && rules(self) == rules(other) && takes(self) == takes(other)
     }
 
-    /// Whether there is a shared address that both are for.
+    /// Whether the two services have a VIP in common.
     pub(super) fn shares_address(&self, other: &Self) -> bool {
         let all = self.vips.is_empty() || other.vips.is_empty();
         all || self.vips.iter().any(|vip| other.vips.contains(vip))
     }
 
-    /// Its ports, as elements of a set.
+    /// Returns the service's ports as set keys.
     pub(super) fn port_keys(&self) -> impl Iterator<Item = Key> {
         self.ports.iter().flatten().map(|(protocol, port)| Key::ProtocolPort(*protocol, *port))
     }
 
-    /// Name of the set of its IPv4 or IPv6 addresses, if it is not for all.
+    /// Returns the name of the set of the service's IPv4 or IPv6 VIPs, used if it does not cover all VIPs.
     pub(super) fn vips_set(&self, is_ip4: bool) -> String {
         self.own(if is_ip4 { "addresses4" } else { "addresses6" })
     }
@@ -158,27 +163,28 @@ impl Service {
         self.own(RELAYS)
     }
 
-    /// Whether packets with ports have other slices than those without.
+    /// Whether the client's port is hashed, so that packets with and without ports fall into different slices.
     pub(crate) fn goes_by_port(&self) -> bool {
         self.affinity == Affinity::ClientPort
     }
 
-    /// Name of the chain that finds the slice of packets that have a port of the service and are not plain.
+    /// Name of the slow-path chain, which finds the slice of packets to the service's ports that have options or
+    /// extension headers.
     pub(crate) fn chain(&self) -> String {
         self.own("service")
     }
 
-    /// The same for errors about packets from there.
+    /// Name of the chain that finds the slice of ICMP errors about the service's packets.
     pub(crate) fn errors_chain(&self) -> String {
         self.own("errors")
     }
 
-    /// The service's own object of that kind, such as the chain of a slice state.
+    /// Returns the name of this service's object of the given kind, such as the chain for a slice state.
     pub(super) fn own(&self, what: &str) -> String {
         if self.name == DEFAULT { what.into() } else { format!("{what}_{}", self.name) }
     }
 
-    /// The element of the map of slices for one slice.
+    /// Returns a slice's element in the slice map.
     pub(crate) fn slice_element(&self, slice: u32) -> Element {
         let goto = |chain: &str| Verdict::Goto(self.own(chain));
         let verdict = match (self.state(slice), self.tracked) {
@@ -195,7 +201,7 @@ impl Service {
         Element { key: Key::Slice(slice), timeout: None, data: Some(Data::Verdict(verdict)) }
     }
 
-    /// The element of the map of relays for one slice, if it is relayed.
+    /// Returns a slice's element in the relay map, or `None` if the slice is not being relayed.
     pub(crate) fn relay_element(&self, slice: u32) -> Option<Element> {
         match self.state(slice) {
             SliceState::Relaying(to) => {
@@ -205,7 +211,8 @@ impl Service {
         }
     }
 
-    /// The slice state that a verdict of the map of slices stands for; the chain is empty if it is no chain.
+    /// Returns the slice state that a verdict in the slice map represents. `chain` is empty if the verdict has no
+    /// target chain.
     pub(crate) fn state_of(chain: &str, relay: Option<MacAddr>) -> SliceState {
         match kind_and_service(chain).0 {
             LEASED => SliceState::Own,
@@ -220,23 +227,23 @@ impl Service {
     }
 }
 
-/// The service whose objects have the plain names.
+/// The service whose objects have no name suffix.
 const DEFAULT: &str = "default";
-/// Kind of the map from every slice to the verdict on its packets.
+/// Name prefix of the map from every slice to the verdict on its packets.
 pub(crate) const SLICES: &str = "slices";
-/// Kind of the map from relayed slices to their new owners.
+/// Name prefix of the map from relayed slices to their new owners.
 pub(crate) const RELAYS: &str = "relays";
 
-/// Splits the name of an object that each service has into its kind and the service.
+/// Splits the name of a per-service object into its kind and the service name.
 pub(crate) fn kind_and_service(object: &str) -> (&str, &str) {
     object.split_once('_').unwrap_or((object, DEFAULT))
 }
 
-/// Changes of a service's maps of slices and of relays, from one state to another.
+/// Returns the edits to a service's slice and relay maps needed to get from `from` to `to`.
 pub(super) fn edits(from: &Service, to: &Service) -> [Edit; 2] {
     let slices: BTreeSet<u32> = from.slices.keys().chain(to.slices.keys()).copied().collect();
     let edit = |set, element: &dyn Fn(&Service, u32) -> Option<Element>| {
-        // The number of slices was declared with the map, not with each element.
+        // The number of slices is part of the map's declaration, so elements do not need it.
         let key = KeyType::Slice { of: 0 };
         let mut edit = Edit { set, key, flush: false, out: Vec::new(), into: Vec::new() };
         for n in &slices {
@@ -266,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_is_changed() {
+    fn edits_contain_only_differences() {
         use SliceState::*;
         let from = service(true, &[(1, Own), (2, Own), (3, Relaying(B)), (4, Relaying(B)), (5, Foreign)]);
         let to = service(true, &[(1, Own), (2, Relaying(B)), (3, Relaying(C)), (4, Moving)]);
@@ -284,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn untracked_services_know_no_connections() {
+    fn untracked_services_skip_connection_chains() {
         use SliceState::*;
         let service = service(false, &[(1, Shared), (2, Moving), (3, Taking), (4, Heir)]);
         let verdicts: Vec<String> = (1..5).map(|n| service.slice_element(n).to_nft()).collect();
@@ -292,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn names_lead_back_to_the_service() {
+    fn object_names_round_trip_to_service() {
         for name in ["default", "dns", "a-b", "slices"] {
             assert_eq!(kind_and_service(&Service::everything(name, true).slices_map()), (SLICES, name));
         }

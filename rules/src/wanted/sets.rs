@@ -9,15 +9,15 @@ use super::{
 };
 use crate::model::*;
 
-/// Maximum number of packets that are remembered at once while a slice is taken over.
+/// Maximum number of packet fingerprints stored at a time during a handover.
 const COPIES: u32 = 65_536;
-/// Time for which packets that came directly are remembered: the relayed copy comes some microseconds later, from a
-/// busy host some milliseconds.
+/// How long packets that arrived directly are remembered. The relayed copy follows within microseconds, or milliseconds
+/// if its sender is busy.
 const FLOODED_FOR: Duration = Duration::from_secs(1);
-/// Time for which packets that came relayed are remembered. The relayed copy is hardly ever first; and another packet
-/// with the same fingerprint is taken for a copy, which does no harm as long as it is relayed too.
+/// How long relayed packets are remembered. The relayed copy rarely arrives first. A different packet with the same
+/// fingerprint is mistaken for a duplicate, which is harmless as long as that packet is also relayed.
 ///
-/// So the former owner should go on relaying for this long after the new one has begun to take.
+/// The previous owner should therefore keep relaying for this long after the new owner has started accepting the slice.
 pub const RELAYED_FOR: Duration = Duration::from_millis(100);
 
 impl Plan<'_> {
@@ -105,7 +105,7 @@ impl Plan<'_> {
         sets
     }
 
-    /// The maps of one service.
+    /// Builds the slice and relay maps of a service.
     fn slices(&self, service: &Service) -> [Set; 2] {
         let all = 0..self.wanted.slices;
         let map = |name, data, comment: &str, why: &str, elements| Set {
@@ -138,7 +138,7 @@ impl Plan<'_> {
     }
 }
 
-/// A set that never changes.
+/// Builds a static set.
 pub(super) fn fixed(name: &str, key: KeyType, keys: Vec<Key>, comment: &str, why: &str) -> Set {
     Set {
         name: name.into(),
@@ -153,7 +153,8 @@ pub(super) fn fixed(name: &str, key: KeyType, keys: Vec<Key>, comment: &str, why
     }
 }
 
-/// Room to spare: the kernel makes its buckets by the declared size, and fuller ones mean longer look-ups.
+/// Returns a set size with spare capacity. The kernel allocates hash buckets from the declared size, and fuller buckets
+/// make lookups slower.
 pub(super) fn room_for(elements: usize) -> u32 {
     (2 * elements).next_power_of_two().max(64) as u32
 }

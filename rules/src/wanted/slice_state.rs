@@ -1,4 +1,4 @@
-//! The chains to which the map of slices leads, one for each state of a slice.
+//! The chains that the slice map jumps to, one for each slice state.
 
 use super::{
     CAME_EARLY, CAME_FLOODED, CAME_RELAYED, DELIVERED, ELSEWHERE4, ELSEWHERE6, FENCE,
@@ -14,17 +14,21 @@ use crate::model::*;
 
 /// Chain for packets that another host has relayed.
 const RELAYED: &str = "relayed";
-/// Chain that makes a fingerprint of a packet, in its mark.
+/// Chain that stores a packet's fingerprint in its mark.
 const FINGERPRINT: &str = "fingerprint";
 
-/// Numbers of bytes behind the IP header that a fingerprint is made of: the largest one that the packet has. 8 are a
-/// UDP header. One more each from there to 14, so that the smallest datagrams differ by all they carry: not only
-/// headers count, because where checksums are left to a network card (between virtual machines, say), or are not made
-/// at all, they tell nothing. A load has a fixed length, and the bytes behind a packet in its frame differ between
-/// copies: so the length in the IP header decides, not the bytes that can be read.
+/// Possible numbers of bytes after the IP header that are included in a fingerprint. The largest one that fits in the
+/// packet is used.
+///
+/// 8 bytes cover a UDP header. Every length from there to 14 is listed so that very small datagrams are distinguished
+/// by their whole payload. Headers alone are not enough, because checksums carry no information if they are offloaded
+/// to the NIC (between VMs, for example) or not computed at all.
+///
+/// A load has a fixed length, and the bytes that follow a packet in its frame differ between copies. The choice is
+/// therefore based on the length in the IP header, not on how many bytes can be read.
 const FINGERPRINTS: [u16; 9] = [0, 8, 9, 10, 11, 12, 13, 14, 24];
 impl Plan<'_> {
-    /// Chains of all slice states.
+    /// Builds the chains for all slice states.
     pub(super) fn slice_states(&self) -> Vec<Chain> {
         let mut chains = vec![chain(
             FENCE,
@@ -34,7 +38,7 @@ impl Plan<'_> {
         )];
         chains.extend(self.delivered());
         chains.push(self.fingerprint());
-        // Each service has its own chains: they count its accepted packets, and no packet pays for finding its service.
+        // Each service has its own chains, so that accepted packets are counted per service without an extra lookup.
         chains.extend(self.all().flat_map(|service| self.states_of(service)));
         chains
     }
@@ -58,39 +62,39 @@ impl Plan<'_> {
         chains
     }
 
-    /// Whether some TCP connections of a service live on this host, and others on real servers behind it.
+    /// Whether a service can have some TCP connections on this host and others on real servers behind it.
     fn is_mixed(&self, service: &Service) -> bool {
         let forward = self.wanted.forward_of(service);
         service.tracked && forward.is_some_and(|forward| forward.method == Forwarding::Direct)
     }
 
-    /// Whether all TCP connections of a service live on the host that has accepted them, and stay there.
+    /// Whether all TCP connections of a service stay on the host that accepted them.
     fn keeps_all(&self, service: &Service) -> bool {
         service.tracked && !self.is_mixed(service)
     }
 
-    /// Tests for packets that may belong to a connection, or to a session, that another host has.
+    /// Returns the matches for packets that may belong to an existing connection or session on another host.
     fn midway(service: &Service) -> impl Iterator<Item = Statement> + use<> {
         let datagram = service.sessions.then_some(Statement::Compare(Expr::L4Proto, Op::Eq, UDP));
         [Statement::NoTcpOpening].into_iter().chain(datagram)
     }
 
-    /// Tests for the protocols of sessions. Those without ports need no care on the new owner: it ignores packets of a tunnel
-    /// that it does not have.
+    /// Returns the matches for the protocols that have sessions. Protocols without ports need no special handling on
+    /// the new owner, which ignores packets for a tunnel that it does not have.
     pub(super) fn of_sessions(service: &Service) -> impl Iterator<Item = Statement> + use<> {
         let without_ports = service.portless.iter().map(|&(number, name)| Value::Named(number, name));
         let all: Vec<Value> = [UDP].into_iter().chain(without_ports).filter(|_| service.sessions).collect();
         all.into_iter().map(|protocol| Statement::Compare(Expr::L4Proto, Op::Eq, protocol))
     }
 
-    /// Statement that accepts a packet of a slice that is taken over.
+    /// Builds the statement that accepts a packet of a slice that is being taken over.
     fn takes(&self, service: &Service) -> Statement {
         goto(&service.own(if self.is_mixed(service) { SHARED } else { LEASED }))
     }
 
-    /// Delivery is by the service device: firewalls, reverse-path checks and sockets that name it are right about
-    /// where a packet came in, and where its answer leaves. The shared device holds the addresses, and answers
-    /// the questions for them with the shared MAC.
+    /// Builds the delivery chains. Packets are delivered through the service interface, so that firewalls, reverse-path
+    /// checks and sockets bound to it see the interface on which a packet really arrived and its reply leaves. The
+    /// macvlan interface holds the VIPs and answers ARP and neighbour solicitations for them with the cluster MAC.
     fn delivered(&self) -> Vec<Chain> {
         let as_own = |protocol| {
             rule(
@@ -158,8 +162,8 @@ impl Plan<'_> {
         )
     }
 
-    /// Later fragments have other bytes in place of ports and flags; with or without the mark they share the fate of
-    /// the first, whose mark is that of the whole packet.
+    /// Non-initial fragments have payload where the ports and flags would be. It does not matter whether they get the
+    /// mark, because the reassembled packet takes the mark of the first fragment.
     fn heir(&self, service: &Service) -> Chain {
         let lives_elsewhere = |client, set: &str| {
             let set = set.to_owned();
@@ -197,7 +201,7 @@ impl Plan<'_> {
     }
 
     fn moving(&self, service: &Service) -> Chain {
-        // The new owner forwards connections of real servers.
+        // Connections to real servers are forwarded by the new owner.
         let to = if self.is_mixed(service) { HERE } else { DELIVERED };
         let mut rules = vec![
             rule("Only while the lease is valid.", "", vec![jump(FENCE)]),
@@ -345,10 +349,10 @@ impl Plan<'_> {
 
     fn fingerprint(&self) -> Chain {
         let mut rules = Vec::new();
-        // From the packet's identification on.
+        // Hash from the IPv4 identification field onwards.
         let bytes4 =
             |of| Hashed::One(RawField { base: Base::Network, offset: 4, len: 16 + u32::from(of) }.into());
-        // There is no room for both addresses; without payload, the length and the protocol are used.
+        // There is no room for both addresses. If there is no payload, hash the length and protocol instead.
         let bytes6 = |of| {
             let (offset, len) = if of == 0 { (4, 4) } else { (40, u32::from(of)) };
             Hashed::Both(Field::Ip6Saddr.into(), RawField { base: Base::Network, offset, len }.into())
@@ -372,8 +376,8 @@ impl Plan<'_> {
         )
     }
 
-    /// Fingerprint rules of one IP version. `length` is the field of a packet's length, `header` the bytes of header
-    /// that it counts.
+    /// Builds the fingerprint rules for one IP version. `length` is the packet's length field, and `header` is the
+    /// number of header bytes that it includes.
     fn fingerprints(
         &self,
         protocol: Value,
@@ -468,8 +472,8 @@ impl Plan<'_> {
         )
     }
 
-    /// Rules for questions about the shared address. The former owner goes on answering until the new one does: two
-    /// equal answers do no harm.
+    /// Returns the rules for ARP requests and neighbour solicitations for a VIP. The previous owner keeps replying
+    /// until the new one does, since two identical replies are harmless.
     fn questions(&self, service: &Service) -> Vec<Rule> {
         let mut rules = Vec::new();
         if !self.vips4.is_empty() {
@@ -492,7 +496,7 @@ impl Plan<'_> {
         rules
     }
 
-    /// Errors about packets that were sent from here, by family.
+    /// Returns a match for ICMP errors about packets from this host, for each IP version.
     pub(super) fn icmp_errors(&self) -> Vec<Statement> {
         let mut errors = Vec::new();
         if !self.vips4.is_empty() {
@@ -506,7 +510,7 @@ impl Plan<'_> {
     }
 }
 
-/// Keeps a fingerprint, if there is one and room for it.
+/// Builds the rule that stores a packet's fingerprint, if it has one and the set has room.
 fn remember(how: Statement) -> Rule {
     rule(
         "Another copy may arrive. If the set is full, that copy is treated as a new packet.",
@@ -515,13 +519,13 @@ fn remember(how: Statement) -> Rule {
     )
 }
 
-/// Accepts matching packets, and counts them for the service that has the chain.
+/// Builds a rule that accepts matching packets and counts them for the service that owns the chain.
 fn accepted(to: &str, why: &str, comment: &str, mut matching: Vec<Statement>) -> Rule {
     matching.extend([Statement::Counter, goto(to)]);
     rule(why, comment, matching)
 }
 
-/// The fragments of an IPv4 segment after the first.
+/// Matches the non-initial fragments of an IPv4 TCP segment.
 fn later_fragment() -> [Statement; 2] {
     [
         Statement::Compare(Expr::L4Proto, Op::Eq, TCP),

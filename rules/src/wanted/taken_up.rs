@@ -1,7 +1,7 @@
-//! Answers of real servers to clients whose host has died: no host knows these connections, and the server speaks next.
+//! Resumes connections of a failed host when the real server sends the next packet and no host knows the connection.
 //!
-//! The answer does not tell at which shared address and port the client has asked. Where only one pair is possible, the
-//! connection goes on.
+//! A reply does not show which VIP and port the client connected to. The connection can only be resumed if there is a
+//! single possibility.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -14,17 +14,18 @@ use super::{
 };
 use crate::model::*;
 
-/// Maximum number of ports of a service whose answers are taken up: each is an element for each server.
+/// Maximum number of ports of a service whose connections can be resumed. Each port needs one set element per server.
 const PORTS: usize = 64;
 
-/// Place where the clients of a service ask.
+/// The VIPs and ports that a service's clients connect to.
 pub(super) struct Asked {
-    /// At most one shared address of each IP version.
+    /// At most one VIP per IP version.
     vips: BTreeSet<IpAddr>,
     ports: BTreeSet<u16>,
 }
 
-/// Place where all clients of a service ask, if an answer tells it; `None` if there are several.
+/// Returns the VIPs and ports that a service's clients connect to, or `None` if a reply does not identify them
+/// unambiguously.
 pub(super) fn asked(wanted: &Wanted, service: &Service) -> Option<Asked> {
     let vips = if service.vips.is_empty() { &wanted.vips } else { &service.vips };
     let vips: BTreeSet<IpAddr> = vips.iter().copied().collect();
@@ -55,7 +56,7 @@ impl Plan<'_> {
         all
     }
 
-    /// Real servers by the address and port from which they answer.
+    /// Builds the sets of the addresses and ports from which real servers reply.
     pub(super) fn taken_up_sets(&self) -> Vec<Set> {
         let mut sets = Vec::new();
         for (service, of, _, ports) in self.taken_up() {
@@ -78,13 +79,14 @@ impl Plan<'_> {
         sets
     }
 
-    /// Rules on the way out that give an answer the address at which its client has asked.
+    /// Returns the outbound rules that rewrite a reply's source to the VIP that the client connected to.
     pub(super) fn taken_up_rules(&self, by_device: Statement) -> Vec<Rule> {
         let mut rules = Vec::new();
         for (service, of, vip, ports) in self.taken_up() {
             let protocols: BTreeSet<Protocol> =
                 service.ports.iter().flatten().map(|(protocol, _)| *protocol).collect();
-            // With several ports the servers answer from the one that was asked.
+            // If the service has several ports, servers reply from the port that the client used, so it needs no
+            // rewriting.
             let port = ports.first().copied().filter(|_| ports.len() == 1);
             for protocol in protocols {
                 let saddr = if of.is_v4 { Field::IpSaddr } else { Field::Ip6Saddr };

@@ -1,5 +1,5 @@
-//! Rules that decide which packets conntrack sees. It runs where TCP connections are followed, and where real servers
-//! answer to the kernel's IPVS, for connections that they open themselves.
+//! Rules that select which packets conntrack sees. Conntrack is used if TCP connections are tracked, and for the
+//! connections that real servers open themselves when their replies go through IPVS.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,35 +14,35 @@ use super::{
 };
 use crate::{jhash::jhash, model::*};
 
-/// The mark, between the device and conntrack, of packets that are wanted only if their connection is known here. The
-/// letters "onem": a number that other programs are unlikely to use. The mark is gone before any other program's mangle
-/// chain (-150) could see it.
+/// Mark that a packet carries from ingress to conntrack if it should be accepted only when its connection is known on
+/// this host. The value is ASCII "onem", which other software is unlikely to use. It is removed before any other mangle
+/// chain (-150) can see it.
 const MARK: u32 = u32::from_be_bytes(*b"onem");
 
 const KNOWN: &str = "known";
 const LOCAL: &str = "untracked_local";
-/// Set of ports of services that conntrack is not to see, where that is not told by the protocol alone.
+/// Set of the service ports that are exempt from conntrack, used if the protocol alone does not decide.
 const UNTRACKED: &str = "untracked";
 
-/// Priorities just behind conntrack, which is at -200, and before it, where packets are excluded from it
-/// (linux/netfilter_ipv4.h).
+/// Hook priorities just after conntrack (-200), and before it, where packets can be exempted (linux/netfilter_ipv4.h).
 pub(super) const BEHIND_CONNTRACK: i32 = -199;
 pub(super) const RAW: i32 = -300;
 
 const ICMP: Value = Value::Named(1, "icmp");
 
 impl Plan<'_> {
-    /// Returns [`MARK`], or a mark of this agent's own: the rules of every agent of a host see each marked packet.
+    /// Returns [`MARK`], or a mark unique to this instance, because the rules of all agents on a host see every marked
+    /// packet.
     pub(super) fn must_be_known(&self) -> u32 {
         if self.wanted.table == TABLE { MARK } else { jhash(self.wanted.table.as_bytes(), MARK) }
     }
 
-    /// Whether conntrack knows packets of some service.
+    /// Whether conntrack tracks the packets of any service.
     fn knows_services(&self) -> bool {
         self.tracked || self.has_answers_to_ipvs() && self.datagrams_tracked()
     }
 
-    /// Ports of services whose packets are not tracked.
+    /// Builds the set of service ports whose packets are not tracked.
     pub(super) fn untracked_set(&self) -> Option<Set> {
         let ports = self.untracked_ports();
         let why = "Ports of services whose packets are not tracked.";
@@ -50,7 +50,7 @@ impl Plan<'_> {
             .then(|| fixed(UNTRACKED, KeyType::ProtocolPort, ports, "ports that are not tracked", why))
     }
 
-    /// The chain behind conntrack, while slices are on the move.
+    /// Builds the chain that runs after conntrack. It exists only while slices are moving.
     pub(super) fn connections(&self) -> Option<Chain> {
         let is_marked = Statement::Compare(Expr::Mark, Op::Eq, Value::Number(self.must_be_known()));
         (self.tracked && self.wanted.just_moved || self.wanted.moves_connections()).then(|| {
@@ -68,8 +68,8 @@ impl Plan<'_> {
         })
     }
 
-    /// The chain to which that one leads. It exists all the time: its rules keep conntrack running, which must know a
-    /// connection before its slice moves.
+    /// Builds the chain that checks whether a marked packet's connection is known. It always exists, because its rules
+    /// keep conntrack active, and conntrack must know a connection before its slice moves.
     pub(super) fn known(&self) -> Chain {
         let mut sessions: Vec<Statement> = Vec::new();
         for protocol in self.all().flat_map(Self::of_sessions) {
@@ -77,7 +77,7 @@ impl Plan<'_> {
                 sessions.push(protocol);
             }
         }
-        // No handshake completes a session.
+        // Sessions have no handshake, so they do not need to be assured.
         let session = |protocol| {
             rule(
                 "A session to which this host has replied.",
@@ -115,7 +115,8 @@ impl Plan<'_> {
         chain(KNOWN, "only what belongs to a connection here", "Packets of slices that are moving.", known)
     }
 
-    /// Rules at the beginning of `arrival`, before conntrack. A chain of its own would cost more.
+    /// Returns the rules at the start of the `arrival` chain, which run before conntrack. A separate chain would be
+    /// more expensive.
     pub(super) fn untracked_in(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         if self.knows_services() {
@@ -152,8 +153,9 @@ impl Plan<'_> {
         })
     }
 
-    /// Chain for packets that this host sends to itself. Both directions of a flow must be treated alike, or the host's NAT rules
-    /// would translate only one. A request from the host's own address is tracked, so its reply is too.
+    /// Builds the chain for packets that this host sends to itself. Both directions of a flow must be treated alike, or
+    /// the host's NAT rules would translate only one. A request from the host's own address is tracked, so its reply
+    /// must be too.
     pub(super) fn untracked_local(&self) -> Option<Chain> {
         let between_vips = self.versions().filter(|_| !self.datagrams_tracked()).map(|version| {
             let (source, vips) =
@@ -170,13 +172,13 @@ impl Plan<'_> {
         self.knows_services().then(|| chain(LOCAL, "tracking of local packets", why, between_vips.collect()))
     }
 
-    /// Whether conntrack sees the datagrams of any service. Then it sees all but those of the others' ports: an answer
-    /// that is still to be translated comes from any port.
+    /// Whether the datagrams of any service are tracked. If so, all datagrams are tracked except those on the other
+    /// services' ports, because a reply that has yet to be translated can come from any port.
     fn datagrams_tracked(&self) -> bool {
         self.all().any(|service| service.datagrams_tracked)
     }
 
-    /// Ports that have to be named one by one.
+    /// Returns the ports that must be exempted from conntrack individually.
     fn untracked_ports(&self) -> Vec<Key> {
         let named = |service: &Service, protocol| match protocol {
             Protocol::Tcp => !service.tracked && !service.cut,
@@ -188,7 +190,7 @@ impl Plan<'_> {
         };
         let mut ports: BTreeSet<Key> =
             self.by_port().flat_map(|service| of(service, &|protocol| named(service, protocol))).collect();
-        // If another service has the port at another address, conntrack sees all its packets.
+        // If another service uses the same port on a different VIP, all packets for that port stay tracked.
         for service in self.by_port().filter(|service| !service.vips.is_empty()) {
             let elsewhere = |protocol| !named(service, protocol) || !named(&self.rest, protocol);
             for port in of(service, &elsewhere) {
@@ -198,8 +200,9 @@ impl Plan<'_> {
         ports.into_iter().collect()
     }
 
-    /// Conntrack still sees ICMP, and matches errors to their connections. Every packet of the host meets these rules, so
-    /// each begins with a test that the kernel makes without a call, where there is one.
+    /// Builds the `notrack` rules. ICMP stays tracked, so that conntrack can match errors to their connections. Every
+    /// packet on the host hits these rules, so where possible each starts with a match that the kernel evaluates
+    /// inline.
     fn untracked(
         &self,
         addresses: [(Option<Statement>, Field); 2],
@@ -224,7 +227,7 @@ impl Plan<'_> {
                     "Neither TCP nor ICMP.",
                     "",
                     after_test(vec![
-                        // Before the address, so that TCP pays for no look-up.
+                        // Check the protocol before the address, so that TCP packets skip the set lookup.
                         Statement::Compare(Expr::L4Proto, Op::Ne, TCP),
                         ours,
                         Statement::Compare(Expr::L4Proto, Op::Ne, icmp),

@@ -1,7 +1,7 @@
-//! Answers of real servers that the kernel's IPVS translates, behind the gateway that all hosts share.
+//! Handles replies from real servers behind the shared gateway when IPVS does the translation.
 //!
-//! IPVS has connections of its own, of which conntrack knows nothing, and lets unknown packets pass. So a packet that
-//! still has a real server's address behind IPVS belongs to a connection of another host, and must not leave.
+//! IPVS has its own connection table, separate from conntrack, and lets unknown packets through. A packet that still
+//! has a real server's address after IPVS therefore belongs to another host's connection and must be dropped.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -17,12 +17,12 @@ use crate::model::*;
 
 const SERVERS4: &str = "servers4";
 const SERVERS6: &str = "servers6";
-/// Set of ports from which real servers answer.
+/// Set of the ports from which real servers reply.
 const ANSWERED_FROM: &str = "answered_from";
-/// linux/netfilter_ipv4.h: sources are translated at 100.
+/// Hook priority just after source NAT, which is at 100 (linux/netfilter_ipv4.h).
 const BEHIND_SRCNAT: i32 = 110;
 
-/// Addresses and ports of the servers that see their clients.
+/// Returns the addresses and ports of the servers that see the client's address.
 fn seen(forward: &Forward) -> impl Iterator<Item = (IpAddr, Option<u16>)> {
     forward.servers.iter().filter_map(|server| match server.at {
         ServerPlace::Address { address, port, masquerade: false } => Some((address, port)),
@@ -31,23 +31,23 @@ fn seen(forward: &Forward) -> impl Iterator<Item = (IpAddr, Option<u16>)> {
 }
 
 impl Plan<'_> {
-    /// The services whose servers answer to IPVS by the gateway.
+    /// Returns the IPVS services whose real servers reply through the gateway.
     fn answering_ipvs(&self) -> impl Iterator<Item = &Forward> {
         let by_ipvs = |f: &&Forward| matches!(f.method, Forwarding::Ipvs { .. }) && !f.servers.is_empty();
         self.wanted.forwards.iter().filter(|_| self.wanted.gateway.is_some()).filter(by_ipvs)
     }
 
-    /// Whether conntrack meets connections of IPVS, which it need not know.
+    /// Whether IPVS connections would pass through conntrack, which does not need to track them.
     pub(super) fn has_answers_to_ipvs(&self) -> bool {
         self.answering_ipvs().next().is_some()
     }
 
-    /// The chain for packets of a connection whose host cannot be told.
+    /// Returns the chain for packets for which the host that has the connection cannot be determined.
     pub(super) fn if_known(&self) -> &'static str {
         if self.has_answers_to_ipvs() { FROM_SERVER } else { ANSWER }
     }
 
-    /// Sets of the servers' addresses and ports in the inet table.
+    /// Builds the inet table's sets of real server addresses and ports.
     pub(super) fn untranslated_sets(&self) -> Vec<Set> {
         if self.answering_ipvs().next().is_none() {
             return Vec::new();
@@ -92,7 +92,8 @@ impl Plan<'_> {
         by_device.into_iter().chain([Statement::In(Expr::Field(field), set.into())]).collect()
     }
 
-    /// Rules that keep answers to IPVS out of conntrack, which would make an entry for each of them, and throw it away.
+    /// Returns the rules that exempt IPVS replies from conntrack, which would otherwise create and discard an entry for
+    /// each packet.
     pub(super) fn untracked_answers(&self) -> Vec<Rule> {
         if !self.has_answers_to_ipvs() {
             return Vec::new();
@@ -106,7 +107,7 @@ impl Plan<'_> {
         self.versions().map(one).collect()
     }
 
-    /// Chain in the inet table that drops answers that were not translated.
+    /// Builds the inet chain that drops replies that were not translated.
     pub(super) fn untranslated(&self) -> Option<Chain> {
         self.answering_ipvs().next()?;
         let one = |of: Version| {
@@ -123,7 +124,7 @@ impl Plan<'_> {
         ))
     }
 
-    /// Chain for connections that servers open themselves, where nftables translates for no service.
+    /// Builds the chain for connections that real servers open themselves, if no service uses nftables NAT.
     pub(super) fn begun_by_servers_alone(&self) -> Option<Chain> {
         self.answering_ipvs().next()?;
         let by_nft = self.wanted.forwards.iter().any(|forward| forward.method == Forwarding::Nat);
@@ -137,9 +138,9 @@ mod tests {
     use super::super::{Gateway, RealServer, Service, ruleset};
     use super::*;
 
-    /// Conntrack would make an entry for each packet, and throw it away.
+    /// Otherwise conntrack would create and discard an entry for each packet.
     #[test]
-    fn conntrack_is_kept_from_what_ipvs_translates() {
+    fn ipvs_traffic_is_exempt_from_conntrack() {
         let server = ServerPlace::Address { address: [10, 77, 0, 151].into(), port: None, masquerade: false };
         let forward = Forward {
             service: "web".into(),

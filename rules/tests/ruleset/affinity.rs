@@ -1,5 +1,5 @@
-//! Affinity of each service: exactly one of several hosts takes each packet, the one that our copy of the kernel's hash
-//! predicts. Needs root.
+//! Tests per-service affinity: exactly one host accepts each packet, and it is the one that our implementation of the
+//! kernel's hash predicts. Requires root.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -7,14 +7,14 @@ use crate::common::{frame::*, wire::*, *};
 use onemac_rules::{Affinity, MacAddr, Protocol, Service, SliceState, Wanted, netlink::Netfilter, ruleset};
 
 const AFFINITIES: [Affinity; 3] = [Affinity::Client, Affinity::Network, Affinity::ClientPort];
-/// The service with a port, and a port that no service has.
+/// The port of the test service, and a port that no service uses.
 const PORT_OF_SERVICE: u16 = 53;
 const OTHER_PORT: u16 = 99;
 const HOSTS: u32 = 4;
 const ROUTER4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 const ROUTER6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, 0, 0, 1);
 
-/// A frame, with the service, the client, and, if it counts, the port that decide about it.
+/// A test frame, with the service, client and port (if relevant) that determine its slice.
 struct Case {
     what: &'static str,
     service: &'static str,
@@ -23,7 +23,7 @@ struct Case {
     frame: Vec<u8>,
 }
 
-/// Clients, some of the same network, with a port each.
+/// Returns test clients with one port each. Some of them share a subnet.
 fn clients() -> Vec<(Ipv4Addr, Ipv6Addr, u16)> {
     let client = |n: u8| {
         let v6 = Ipv6Addr::new(0x2001, 0xdb8, 1, u16::from(n / 2), 0, 0, 0, u16::from(n) * 77 + 1);
@@ -32,7 +32,7 @@ fn clients() -> Vec<(Ipv4Addr, Ipv6Addr, u16)> {
     (0..8).map(client).collect()
 }
 
-/// Every kind of packet of a client.
+/// Builds every kind of packet for a client.
 fn cases((v4, v6, port): (Ipv4Addr, Ipv6Addr, u16)) -> Vec<Case> {
     let mut cases = Vec::new();
     let mut add = |what, service, client: IpAddr, port, packet: Vec<u8>| {
@@ -41,7 +41,7 @@ fn cases((v4, v6, port): (Ipv4Addr, Ipv6Addr, u16)) -> Vec<Case> {
     };
     for (service, to) in [("dns", PORT_OF_SERVICE), ("default", OTHER_PORT)] {
         for protocol in [UDP, TCP] {
-            // The first twenty bytes of TCP are enough: only the rules see them.
+            // Twenty arbitrary bytes will do for TCP, because only the rules see them.
             let there = udp(port, to, &[0; 20]);
             let back = udp(to, port, &[0; 20]);
             add("plain", service, v4.into(), Some(port), ip4(v4, VIP4, protocol, 0, &there));
@@ -57,12 +57,12 @@ fn cases((v4, v6, port): (Ipv4Addr, Ipv6Addr, u16)) -> Vec<Case> {
                 let fragment = [protocol, 0, 0, if fragment == 3 { 24 } else { 1 }, 0, 0, 0, 1];
                 let piece = [&fragment, &there[..]].concat();
                 add(what, "default", v6.into(), None, ip6(v6, VIP6, 44, &piece));
-                // The fragment header behind another one.
+                // The fragment header after another extension header.
                 let piece = [&[44, 0, 1, 4, 0, 0, 0, 0], &piece[..]].concat();
                 add(what, "default", v6.into(), None, ip6(v6, VIP6, 0, &piece));
             }
 
-            // A packet from the VIP, as a router quotes it.
+            // A packet from the VIP, as quoted by a router.
             let quoted = ip4(VIP4, v4, protocol, 0, &back[..8]);
             add("error", service, v4.into(), Some(port), icmp4(ROUTER4, 3, &quoted));
             let quoted = ip6(VIP6, v6, protocol, &back[..8]);
@@ -94,12 +94,12 @@ fn cases((v4, v6, port): (Ipv4Addr, Ipv6Addr, u16)) -> Vec<Case> {
     cases
 }
 
-/// The slice as computed in userspace.
+/// Computes the slice in userspace.
 fn slice_of(affinity: Affinity, case: &Case, wanted: &Wanted) -> u32 {
     affinity.slice_of(case.client, case.port, wanted.slices, wanted.seed)
 }
 
-/// A nameserver and the rest, or, if there is no nameserver, everything.
+/// Returns the catch-all service, preceded by a DNS service if `dns` is set.
 fn services_with(dns: Option<Affinity>, rest: Affinity) -> Vec<Service> {
     let ports = vec![(Protocol::Udp, PORT_OF_SERVICE), (Protocol::Tcp, PORT_OF_SERVICE)];
     let service =
@@ -108,7 +108,7 @@ fn services_with(dns: Option<Affinity>, rest: Affinity) -> Vec<Service> {
     dns.map(service).into_iter().chain([rest]).collect()
 }
 
-/// The same services, each slice in the state that `state` gives for the name of the service.
+/// Returns copies of the services with each slice set to the state that `state` returns for the service name and slice.
 fn with_states(services: &[Service], state: impl Fn(&str, u32) -> SliceState) -> Vec<Service> {
     let all = |service: &Service| Service {
         slices: (0..64).map(|n| (n, state(&service.name, n))).collect(),
@@ -117,7 +117,7 @@ fn with_states(services: &[Service], state: impl Fn(&str, u32) -> SliceState) ->
     services.iter().map(all).collect()
 }
 
-/// The host that has a slice: another one for each service, so that a mistaken service is noticed.
+/// Returns the host that owns a slice. The owner differs between services, so that a misclassified packet is detected.
 fn host_of(service: &str, slice: u32) -> u32 {
     (slice + u32::from(service == "dns")) % HOSTS
 }
@@ -157,7 +157,7 @@ fn one_host_takes_each(dns: Option<Affinity>, rest: Affinity, vips: &'static [&'
     });
 }
 
-/// All cases of all clients, the source MAC of each made of its number.
+/// Returns the cases for all clients, with each case's index encoded in its source MAC address.
 fn numbered() -> Vec<Case> {
     let mut cases: Vec<Case> = clients().into_iter().flat_map(cases).collect();
     for (n, case) in (0u16..).zip(&mut cases) {
@@ -170,7 +170,7 @@ fn send_all<'a>(wire: &mut Wire, cases: impl IntoIterator<Item = &'a Case>) {
     wire.send_all(&frames(cases));
 }
 
-/// The numbers of the frames that get past the rules.
+/// Returns the indexes of the frames that the rules let through.
 fn passed(wire: &mut Wire, cases: &[Case]) -> Vec<usize> {
     wire.passed(&frames(cases))
 }
@@ -183,13 +183,13 @@ const BOTH: &[&str] = &["192.0.2.53", "2001:db8::53"];
 
 #[test]
 #[ignore = "needs root"]
-fn one_host_takes_each_packet_where_there_is_one_service() {
+fn exactly_one_host_accepts_with_one_service() {
     AFFINITIES.into_iter().for_each(|rest| one_host_takes_each(None, rest, BOTH));
 }
 
 #[test]
 #[ignore = "needs root"]
-fn one_host_takes_each_packet_of_two_services() {
+fn exactly_one_host_accepts_with_two_services() {
     for (dns, rest) in [
         (Affinity::Client, Affinity::Client),
         (Affinity::Network, Affinity::ClientPort),
@@ -200,18 +200,18 @@ fn one_host_takes_each_packet_of_two_services() {
     }
 }
 
-/// With several addresses the rules look the address up in place of comparing it.
+/// With several VIPs, the rules use a set lookup instead of a comparison.
 #[test]
 #[ignore = "needs root"]
-fn one_host_takes_each_packet_of_several_addresses() {
+fn exactly_one_host_accepts_with_multiple_vips() {
     let vips = &["192.0.2.53", "192.0.2.54", "2001:db8::53", "2001:db8::54"];
     one_host_takes_each(Some(Affinity::ClientPort), Affinity::Client, vips);
 }
 
-/// Relayed packets go to the new owner of their own slice.
+/// Each relayed packet goes to the new owner of its slice.
 #[test]
 #[ignore = "needs root"]
-fn what_is_relayed_goes_to_its_own_slices_new_owner() {
+fn relays_packets_to_new_owner_of_their_slice() {
     const OTHER: MacAddr = MacAddr([0x52, 0x54, 0, 0x12, 0x34, 0x98]);
     for affinity in AFFINITIES {
         in_namespace(move || {
@@ -233,7 +233,7 @@ fn what_is_relayed_goes_to_its_own_slices_new_owner() {
                     line.split_once("packets ").unwrap().1.split(' ').next().unwrap().parse().unwrap()
                 })
             };
-            // Errors and questions stay.
+            // ICMP errors, ARP requests and solicitations are not relayed.
             let sent_on =
                 |case: &Case| !case.what.contains("error") && !["ARP", "solicitation"].contains(&case.what);
             let cases: Vec<Case> = numbered().into_iter().filter(sent_on).collect();
@@ -243,7 +243,7 @@ fn what_is_relayed_goes_to_its_own_slices_new_owner() {
                     cases.iter().partition(|case| slice_of(affinity, case, &wanted) % 2 == odd);
                 expected[odd as usize] += ours.len() as u64;
                 send_all(&mut wire, ours);
-                // Relayed frames wait at the far end before this one.
+                // The relayed frames reach the far end before this sentinel does.
                 wire.send_and_wait(Way::Out, &ethernet(BROADCAST, SENTINEL_MAC, ETH_TEST, &[0; 46]));
                 assert_eq!(counted(), expected, "{affinity:?}, odd {odd}");
             }
@@ -251,10 +251,11 @@ fn what_is_relayed_goes_to_its_own_slices_new_owner() {
     }
 }
 
-/// If another program takes slices out of a service's map, the host is silent for them: `default` does not step in.
+/// If another process removes slices from a service's map, their packets are dropped instead of falling back to
+/// `default`.
 #[test]
 #[ignore = "needs root"]
-fn a_slice_that_a_service_does_not_have_is_nobodys() {
+fn missing_slice_does_not_fall_back_to_default_service() {
     in_namespace(|| {
         let services = services_with(Some(Affinity::ClientPort), Affinity::Client);
         let wanted = Wanted { services: with_states(&services, |_, _| SliceState::Own), ..both() };

@@ -1,4 +1,4 @@
-//! A host with all slices in one state, and the fate of every kind of packet there.
+//! A test host with all slices in one state, for observing what happens to each kind of packet.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,19 +11,19 @@ use super::{frame::*, wire::*, *};
 
 pub const CLIENT4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 pub const CLIENT6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 7);
-/// Routers on the client's way.
+/// Routers on the path to the client.
 const ROUTER4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 const ROUTER6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, 0, 0, 1);
-/// Ports of the connection that conntrack knows, and of one that it does not.
+/// Ports of a connection that conntrack knows, and of one that it does not.
 pub const LIVING: (u16, u16) = (4000, 80);
 pub const STRANGE: (u16, u16) = (4001, 80);
-/// Ports of a connection that is neither in conntrack nor on the list of those that live elsewhere; the others are on the list.
+/// Ports of a connection that is neither in conntrack nor listed as being on another host. The other two are listed.
 pub const ORPHANED: (u16, u16) = (4002, 80);
 
-/// Observed fate of a packet.
+/// What happened to a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// The packet has passed conntrack and has no mark.
+    /// The packet passed conntrack and has no mark.
     In,
     /// The packet was sent to the peer.
     Relayed,
@@ -32,12 +32,12 @@ pub enum Fate {
 
 pub use Fate::{Dropped, In, Relayed};
 
-/// A host with all slices in one state, and a wire to it.
+/// A host with all slices in one state, and a link to it.
 pub struct Host {
     wire: Wire,
     pub netfilter: Netfilter,
     pub wanted: Wanted,
-    /// Whether the last packet came in by another device than the service device.
+    /// Whether the last packet arrived on an interface other than the service interface.
     pub astray: bool,
 }
 
@@ -52,7 +52,8 @@ impl Host {
         let mut netfilter = Netfilter::open().unwrap();
         netfilter.install(&ruleset(&wanted)).unwrap();
         let wire = Wire::new(&wanted);
-        // IPv6 must work, for packets to the host itself; without an address the kernel sends little of its own.
+        // IPv6 must be enabled for packets to the host itself. Without an address, the kernel sends little traffic of
+        // its own.
         for (setting, value) in [("addr_gen_mode", "1"), ("disable_ipv6", "0")] {
             std::fs::write(format!("/proc/sys/net/ipv6/conf/{DEVICE}/{setting}"), value).unwrap();
         }
@@ -84,8 +85,8 @@ impl Host {
         Self { wire, netfilter, wanted, astray: false }
     }
 
-    /// Lets the kernel remember packets for longer than any test takes. It remembers some for 100 ms only, and a
-    /// busy machine can take longer than that between two packets of a test.
+    /// Raises the fingerprint timeouts beyond the duration of any test. Some are only 100 ms, and on a busy machine
+    /// more than that can pass between two test packets.
     pub fn remembers_for_long(&self) {
         let text = ruleset(&self.wanted).to_nft();
         let longer =
@@ -96,11 +97,11 @@ impl Host {
         nft_load(&longer, &[]).unwrap();
     }
 
-    /// Sends an IP packet and returns its fate.
+    /// Sends an IP packet and returns what happened to it.
     pub fn fate(&mut self, frame: &[u8]) -> Fate {
         let before = counters();
         self.wire.send_and_wait(Way::In, frame);
-        // Relayed frames wait at the far end before this one.
+        // The relayed frames reach the far end before this sentinel does.
         self.wire.send_and_wait(Way::Out, &ethernet(BROADCAST, SENTINEL_MAC, ETH_TEST, &[0; 46]));
         let after = counters();
         let more = |what: &str| after[what] - before[what];
@@ -115,7 +116,7 @@ impl Host {
         }
     }
 
-    /// Sends these without a pause; returns how many get in.
+    /// Sends the frames back to back, and returns how many were accepted.
     pub fn taken(&mut self, frames: &[&[u8]]) -> u64 {
         let before = counters()["in"];
         let (last, first) = frames.split_last().unwrap();
@@ -124,13 +125,13 @@ impl Host {
         counters()["in"] - before
     }
 
-    /// Whether a frame of any kind gets past the rules on the device.
+    /// Checks whether a frame of any kind gets past the interface's rules.
     pub fn passes(&mut self, frame: &[u8]) -> Fate {
         if self.wire.passes_in(frame) { In } else { Dropped }
     }
 }
 
-/// The counters of the observers.
+/// Reads the counters of the observer tables.
 fn counters() -> BTreeMap<String, u64> {
     let text = run("nft", &["list", "table", "inet", "observer"])
         + &run("nft", &["list", "chain", "netdev", "observer", "relayed"]);
@@ -142,7 +143,7 @@ fn counters() -> BTreeMap<String, u64> {
     text.lines().filter_map(count).collect()
 }
 
-/// The same packet to the shared MAC address, or to the host's own.
+/// Wraps a packet in a frame for the cluster MAC. `direct` does the same for the host's own MAC address.
 pub fn flooded(kind: u16, packet: &[u8]) -> Vec<u8> {
     for_cluster(kind, packet)
 }
@@ -151,7 +152,7 @@ pub fn direct(kind: u16, packet: &[u8]) -> Vec<u8> {
     ethernet(DEVICE_MAC.0, PROBE_MAC, kind, packet)
 }
 
-/// Forgets the connections and the packets that there were.
+/// Flushes conntrack and the packet fingerprints.
 pub fn forget() {
     run("conntrack", &["-F"]);
     for set in ["came_early", "came_flooded", "came_relayed"] {
@@ -159,7 +160,7 @@ pub fn forget() {
     }
 }
 
-/// Makes conntrack know the living connections.
+/// Adds the known connections to conntrack.
 pub fn let_live() {
     for (client, vip) in [(CLIENT4.to_string(), "192.0.2.53"), (CLIENT6.to_string(), "2001:db8::53")] {
         let ends = format!("-s {client} -d {vip} --sport {} --dport {}", LIVING.0, LIVING.1);
@@ -168,13 +169,14 @@ pub fn let_live() {
     }
 }
 
-/// The clients of the living connections and of the strange ones.
+/// Returns the clients of the known and unknown connections, to be listed as being on another host.
 fn listed() -> BTreeSet<(IpAddr, u16)> {
     let clients = [IpAddr::from(CLIENT4), CLIENT6.into()];
     clients.iter().flat_map(|client| [(*client, LIVING.0), (*client, STRANGE.0)]).collect()
 }
 
-/// Packets that are not on the list of those that live elsewhere, though their address or port is.
+/// Returns packets whose connections are not listed as being on another host, although their address or port matches an
+/// entry.
 pub fn unlisted() -> Vec<(&'static str, u16, Vec<u8>)> {
     let (other4, other6) = (Ipv4Addr::new(198, 51, 100, 8), Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 8));
     let datagram = udp(STRANGE.0, STRANGE.1, &[ACK; 20]);
@@ -188,7 +190,7 @@ pub fn unlisted() -> Vec<(&'static str, u16, Vec<u8>)> {
     ]
 }
 
-/// Every kind of packet by name, for both families.
+/// Returns every kind of packet with its name, for both IP versions.
 pub fn packets() -> Vec<(&'static str, u16, Vec<u8>)> {
     let quoted4 = |ports| {
         let back = tcp4(CLIENT4, ports, ACK, &[]);
