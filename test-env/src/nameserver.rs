@@ -1,7 +1,7 @@
-//! Debian's Knot DNS on a host, bound to the shared addresses; every answer has the host's name (NSID, RFC 5001).
+//! Runs Debian's Knot DNS on a host, bound to the VIPs. Every reply includes the host's name (NSID, RFC 5001).
 //!
-//! Knot rather than NSD: one process of about 8 MiB that listens after 12 ms, instead of three of together about 50 MiB. It binds
-//! with IP_FREEBIND, so the addresses need not exist yet.
+//! We use Knot rather than NSD because it is a single process of about 8 MiB that is listening after 12 ms, whereas NSD
+//! runs three processes that total about 50 MiB. Knot binds with `IP_FREEBIND`, so the addresses need not exist yet.
 
 use std::fs;
 use std::net::IpAddr;
@@ -15,10 +15,10 @@ use crate::netns::Netns;
 use crate::process::Process;
 use crate::wait::poll_until;
 
-/// The zone that every nameserver of a lab serves; clients ask for its TXT record.
+/// The zone that all DNS servers in a lab serve. Clients query its TXT record.
 pub(crate) const ZONE: &str = "example.org.";
 
-/// Starts the nameserver of one host and waits until it listens.
+/// Starts the DNS server on one host and waits until it is listening.
 pub(crate) fn start(
     netns: &Netns,
     host: &str,
@@ -27,7 +27,7 @@ pub(crate) fn start(
     outlives: bool,
 ) -> Result<Process> {
     let dir = dir.join("knot");
-    // After a power cut, lock files of the dead server are left.
+    // A power cut leaves the previous server's lock files behind.
     let _ = fs::remove_dir_all(&dir);
     fs::create_dir_all(&dir).with_context(|| format!("could not make {}", dir.display()))?;
     let zone = dir.join("zone");
@@ -38,7 +38,7 @@ pub(crate) fn start(
     command.arg("-c").arg(&configuration);
     let log = dir.join("log");
     let mut process = Process::start(command, "knotd", &log, outlives)?;
-    // One UDP and one TCP socket for each address.
+    // Expect one UDP and one TCP socket per address.
     let listening = poll_until(Duration::from_secs(20), || {
         let sockets = netns.run("ss", &["-Hlntu", "sport", "=", "53"])?;
         Ok(!process.is_running() || sockets.lines().count() >= 2 * vips.len())
@@ -51,13 +51,13 @@ pub(crate) fn start(
     Ok(process)
 }
 
-/// Gives a running nameserver a zone with this text in its TXT record.
+/// Reloads a running DNS server with a zone that has the given text in its TXT record.
 pub(crate) fn serve(host_dir: &Path, said: &str) -> Result<()> {
     fs::write(host_dir.join("knot/zone"), zone_text(said))?;
     control(host_dir, &["--blocking", "zone-reload", ZONE])
 }
 
-/// Makes a running nameserver's zone expire: the answer is SERVFAIL until it is started anew.
+/// Expires the zone of a running DNS server, so that it replies with SERVFAIL until it is restarted.
 pub(crate) fn expire(host_dir: &Path) -> Result<()> {
     control(host_dir, &["--blocking", "--force", "zone-purge", ZONE, "+expire"])
 }

@@ -1,4 +1,4 @@
-//! A network namespace with a name, in which programs can be run.
+//! A named network namespace in which commands can be run.
 
 use std::ops::Deref;
 use std::process::Command;
@@ -6,8 +6,8 @@ use std::process::Command;
 use anyhow::Result;
 use onemac_testkit::command;
 
-/// A named network namespace, as `ip netns` knows it. It is not removed on drop: the lab's janitor
-/// removes all namespaces of a lab together.
+/// A named network namespace, as managed by `ip netns`. It is not removed on drop, because the janitor removes all of a
+/// lab's namespaces together.
 #[derive(Clone, Debug)]
 pub struct Netns {
     name: String,
@@ -15,10 +15,10 @@ pub struct Netns {
 }
 
 impl Netns {
-    /// Makes the namespace and brings its loopback up.
+    /// Creates the namespace and brings up its loopback interface.
     ///
     /// # Errors
-    /// When the name is taken or the caller is not root.
+    /// Returns an error if the name is already in use or the caller is not root.
     pub fn create(name: &str) -> Result<Self> {
         command::run("ip", &["netns", "add", name])?;
         let netns = Self { name: name.to_owned(), kernel: onemac_testkit::Netns::named(name) };
@@ -26,30 +26,32 @@ impl Netns {
         Ok(netns)
     }
 
-    /// The name for `ip netns exec`.
+    /// Returns the name to use with `ip netns exec`.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Removes the name; the namespace itself ends with its last process and socket.
+    /// Removes the namespace's name. The namespace itself exists until its last process has exited and its last socket
+    /// is closed.
     ///
     /// # Errors
-    /// When there is no namespace of that name.
+    /// Returns an error if no namespace has this name.
     pub fn delete(&self) -> Result<()> {
         command::run("ip", &["netns", "del", &self.name]).map(drop)
     }
 
-    /// Runs `ip` commands, one a line without the leading `ip`, in this namespace and in one process.
+    /// Runs a batch of `ip` commands in this namespace in a single process. Give one command per line, without the
+    /// leading `ip`.
     ///
     /// # Errors
-    /// At the first line that fails; the message has the whole batch and the number of the line.
+    /// Returns an error at the first line that fails. The message includes the whole batch and the line number.
     pub fn ip(&self, batch: &str) -> Result<String> {
         command::finish_with_input(Command::new("ip").args(["-n", &self.name, "-batch", "-"]), batch)
     }
 
-    /// A command that will run in this namespace, with a `/sys` that fits it. `ip netns exec` replaces
-    /// itself by the program, so the process id of the child is the program's.
+    /// Returns a command that runs in this namespace, with a matching `/sys`. `ip netns exec` execs the target, so the
+    /// child's process ID is that of `program`.
     #[must_use]
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new("ip");
@@ -57,10 +59,10 @@ impl Netns {
         command
     }
 
-    /// Runs a program in this namespace to its end and returns its standard output.
+    /// Runs a command to completion in this namespace and returns its standard output.
     ///
     /// # Errors
-    /// As [`crate::run`].
+    /// See [`crate::run`].
     pub fn run(&self, program: &str, args: &[&str]) -> Result<String> {
         command::finish(self.command(program).args(args))
     }

@@ -1,4 +1,4 @@
-//! Debian's Open vSwitch in place of the lab's bridge. Its datapath runs in userspace, so no kernel module is needed.
+//! Replaces the lab's bridge with Debian's Open vSwitch. Its datapath runs in userspace, so no kernel module is needed.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,7 +13,7 @@ use crate::process::Process;
 use crate::wait::poll_until;
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Paths of Debian's packages.
+/// Paths at which Debian's packages install these files.
 const PROGRAM: &str = "/usr/lib/openvswitch-switch/ovs-vswitchd";
 const SCHEMA: &str = "/usr/share/openvswitch/vswitch.ovsschema";
 
@@ -25,10 +25,10 @@ pub struct OpenVswitch {
 }
 
 impl OpenVswitch {
-    /// Starts the switch and plugs all machines into it, instead of into the lab's bridge.
+    /// Starts Open vSwitch and moves all machines to it from the lab's bridge.
     ///
     /// # Errors
-    /// When it does not run on this machine; the message has the end of its log.
+    /// Returns an error if Open vSwitch does not run on this machine. The message includes the end of its log.
     pub fn replace_bridge(lab: &Lab) -> Result<Self> {
         let dir = lab.dir().join("ovs");
         std::fs::create_dir(&dir)?;
@@ -38,7 +38,7 @@ impl OpenVswitch {
         let mut server = netns.command("ovsdb-server");
         server.arg(&database).arg(format!("--remote=p{socket}"));
         let server = start(server, "ovsdb-server", &dir)?;
-        // A real switch does not wait for a processor, so this one gets real-time priority if that is allowed.
+        // A hardware switch never waits for a CPU, so give this one real-time priority if that is permitted.
         let mut switch = netns.command("sh");
         switch.args(["-c", "chrt --rr --pid 1 $$; exec \"$@\"", "ovs", PROGRAM, &socket]);
         let switch = start(switch, "ovs-vswitchd", &dir)?;
@@ -53,16 +53,17 @@ impl OpenVswitch {
         let plug: String = ports.iter().map(|port| format!(" -- add-port ovs0 {port}")).collect();
         netns.ip(&ports.iter().map(|port| format!("link set {port} nomaster\n")).collect::<String>())?;
         ovs.configure(&format!("{make}{plug}")).with_context(|| says(1))?;
-        // This datapath does not change checksums, and cards in namespaces leave them incomplete.
+        // Disable checksum offload, because veth interfaces leave checksums incomplete and this datapath does not fill
+        // them in.
         let machines = lab.hosts().iter().map(|host| host.netns()).chain([lab.router(), lab.neighbour()]);
         machines.into_iter().try_for_each(complete_checksums)?;
         Ok(ovs)
     }
 
-    /// Runs `ovs-vsctl` with these words. It waits until the switch has followed.
+    /// Runs `ovs-vsctl` with the given arguments, which waits until the switch has applied the change.
     ///
     /// # Errors
-    /// When it refuses, or the switch does not follow.
+    /// Returns an error if the command is rejected or the switch does not apply it.
     pub fn configure(&self, words: &str) -> Result<String> {
         let mut vsctl = Command::new("ovs-vsctl");
         vsctl.arg(format!("--db=unix:{}", self.dir.join("db.sock").display()));
@@ -70,10 +71,10 @@ impl OpenVswitch {
         command::finish(vsctl.args(words.split_whitespace()))
     }
 
-    /// Turns the flooding of frames to a port on or off.
+    /// Enables or disables flooding to a port.
     ///
     /// # Errors
-    /// When there is no such port.
+    /// Returns an error if the port does not exist.
     pub fn flood(&self, port: &str, on: bool) -> Result<()> {
         let bridge = format!("unix:{}", self.dir.join("ovs0.mgmt").display());
         let action = if on { "flood" } else { "no-flood" };

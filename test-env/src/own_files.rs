@@ -1,5 +1,5 @@
-//! Programs that have their files in fixed places (`/etc/ufw`, `/run`): on a host of the lab they see directories of that host
-//! there. This machine's own do not change.
+//! Supports tools that keep their files at fixed paths such as `/etc/ufw` or `/run`. On a lab host, they see that
+//! host's private directories at those paths, so the real machine's files are not modified.
 
 use std::fs;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use crate::netns::Netns;
 const MOUNT: &str =
     "while [ \"$1\" != -- ]; do mount --bind \"$1\" \"$2\"; shift 2; done; shift; exec \"$@\"";
 
-/// Directories of one host, each of which replaces one of the machine's.
+/// A host's private directories, each of which is mounted over a directory of the real machine.
 #[derive(Debug)]
 pub struct OwnFiles {
     netns: Netns,
@@ -24,10 +24,10 @@ pub struct OwnFiles {
 }
 
 impl OwnFiles {
-    /// Makes empty directories for these places, which must exist on this machine.
+    /// Creates an empty directory for each of `places`, which must exist on this machine.
     ///
     /// # Errors
-    /// When they cannot be made.
+    /// Returns an error if a directory cannot be created.
     pub fn new(host: &Host, places: &[&str]) -> Result<Self> {
         let places = places.iter().map(|&place| place.to_owned()).collect();
         let files = Self { netns: host.netns().clone(), dir: host.dir().join("files"), places };
@@ -38,16 +38,16 @@ impl OwnFiles {
         Ok(files)
     }
 
-    /// Real path of the directory that the programs see at `place`.
+    /// Returns the real path of the directory that commands see at `place`.
     #[must_use]
     pub fn at(&self, place: &str) -> PathBuf {
         self.dir.join(place.trim_start_matches('/'))
     }
 
-    /// Copies files of this machine into the directory that the programs see at `into`.
+    /// Copies files from this machine into the directory that commands see at `into`.
     ///
     /// # Errors
-    /// When one does not exist.
+    /// Returns an error if a file does not exist.
     pub fn copy(&self, files: &[&str], into: &str) -> Result<()> {
         for file in files {
             let name = file.rsplit('/').next().context("no name")?;
@@ -56,7 +56,8 @@ impl OwnFiles {
         Ok(())
     }
 
-    /// A command that will run on the host with these files; the child's process id is the program's.
+    /// Returns a command that runs on the host with these directories mounted. The child's process ID is that of
+    /// `program`.
     #[must_use]
     pub fn command(&self, program: &str) -> Command {
         let mut command = self.netns.command("sh");
@@ -68,10 +69,10 @@ impl OwnFiles {
         command
     }
 
-    /// Runs a program on the host to its end and returns its standard output.
+    /// Runs a command to completion on the host and returns its standard output.
     ///
     /// # Errors
-    /// As [`crate::run`].
+    /// See [`crate::run`].
     pub fn run(&self, program: &str, args: &[&str]) -> Result<String> {
         command::finish(self.command(program).args(args))
     }

@@ -1,5 +1,5 @@
-//! Faults of a pair of hosts behind an ordinary router. The tests run them against onemac, and `test-env/bench/pair` runs them against
-//! onemac and keepalived.
+//! Fault scenarios for a pair of hosts behind an ordinary router. The tests run them against onemac, and
+//! `test-env/bench/pair` runs them against both onemac and keepalived.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::dns::Prober;
 use crate::lab::Lab;
 use crate::topology::{addr, neighbour_v4};
 
-/// Time for which the router is down when it reboots.
+/// How long the router is down when it reboots.
 const REBOOT: Duration = Duration::from_secs(4);
 
 /// A fault scenario. The host that fails is always h1, which is keepalived's master.
@@ -18,13 +18,13 @@ const REBOOT: Duration = Duration::from_secs(4);
 pub enum Scenario {
     /// h1 loses power.
     PowerCut,
-    /// The same, behind a router that replies to one ping a second.
+    /// h1 loses power, and the router replies to only one ping per second.
     RouterLimitsPing,
-    /// The same, just after the router has stopped replying to ping.
+    /// h1 loses power just after the router has stopped replying to ping.
     RouterStopsPing,
-    /// The same, behind a router that replies to one ARP request or neighbour solicitation a second.
+    /// h1 loses power, and the router replies to only one ARP request or neighbour solicitation per second.
     RouterLimitsArp,
-    /// The same, on a network without a router, just after the only known neighbour was unplugged.
+    /// h1 loses power on a network without a router, just after the only known neighbour was unplugged.
     NeighbourUnplugged,
     /// The router reboots while h1 is down.
     RouterReboots,
@@ -59,7 +59,7 @@ impl Scenario {
     /// Prepares the network before the agents start.
     ///
     /// # Errors
-    /// When a command fails.
+    /// Returns an error if a command fails.
     pub fn prepare(self, lab: &Lab) -> Result<()> {
         const LIMIT: &str = "limit rate over 1/second burst 5 packets drop";
         match self {
@@ -92,10 +92,10 @@ impl Scenario {
         }
     }
 
-    /// Injects the fault. Returns when h2 and the clients' path to it are up, so that clients could be served.
+    /// Injects the fault. Returns once h2 and the clients' path to it are up, so that clients could be served.
     ///
     /// # Errors
-    /// When a command fails.
+    /// Returns an error if a command fails.
     pub fn inject(self, lab: &Lab) -> Result<()> {
         let power_cut = || lab.host(1).power_off();
         let reboot = |first: &dyn Fn() -> Result<()>| {
@@ -128,7 +128,7 @@ impl Scenario {
 /// Makes the switch drop the frames that match an nft expression.
 ///
 /// # Errors
-/// When nft rejects the rule.
+/// Returns an error if nft rejects the rule.
 pub fn switch_drops(lab: &Lab, frames: &str) -> Result<()> {
     let rules = format!(
         "table bridge fault {{ chain forward {{ type filter hook forward priority 0; {frames} drop; }}; }}"

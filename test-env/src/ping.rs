@@ -1,4 +1,4 @@
-//! Echo requests from many addresses, and the number of replies to each.
+//! Sends ICMP echo requests from many addresses and counts the replies to each.
 
 use std::collections::BTreeMap;
 use std::mem::MaybeUninit;
@@ -13,14 +13,15 @@ use socket2::{Domain, Protocol, Socket, Type};
 use crate::netns::Netns;
 use crate::process::Process;
 
-/// Number of replies by asking address.
+/// Number of replies, keyed by the address that sent the request.
 pub type PingReplies = BTreeMap<IpAddr, usize>;
 
-/// Sends one echo request from every address to `target` and counts the replies of each. Ends when every address has one, or
-/// after `patience`, and then waits for second replies.
+/// Sends one echo request from every address to `target` and counts the replies to each. It waits until every address
+/// has a reply or `patience` has elapsed, and then listens a little longer for duplicates.
 ///
 /// # Errors
-/// When a socket cannot be opened at an address. A missing reply is no error but a count of 0.
+/// Returns an error if a socket cannot be opened on one of the addresses. A missing reply is reported as a count of 0,
+/// not as an error.
 pub fn ping_all(netns: &Netns, askers: &[IpAddr], target: IpAddr, patience: Duration) -> Result<PingReplies> {
     const LINGER: Duration = Duration::from_millis(400);
     netns.within(|| {
@@ -52,7 +53,7 @@ pub fn ping_all(netns: &Netns, askers: &[IpAddr], target: IpAddr, patience: Dura
     })
 }
 
-/// A `ping` that goes on until it is stopped.
+/// A `ping` process that runs until it is stopped.
 #[derive(Debug)]
 pub struct Pinger {
     process: Process,
@@ -61,10 +62,10 @@ pub struct Pinger {
 }
 
 impl Pinger {
-    /// Starts to ping `target` from a namespace, twenty times a second, logging to a new file in `dir`.
+    /// Starts pinging `target` from a namespace 20 times per second, logging to a new file in `dir`.
     ///
     /// # Errors
-    /// When `ping` cannot be started.
+    /// Returns an error if `ping` cannot be started.
     pub fn start(netns: &Netns, target: IpAddr, dir: &Path) -> Result<Self> {
         let what = format!("{} pinging {target}", netns.name());
         let log = dir.join(format!("{what}.log").replace([' ', ':'], "-"));
@@ -73,10 +74,10 @@ impl Pinger {
         Ok(Self { process: Process::start(command, "ping", &log, false)?, log, what })
     }
 
-    /// Stops it, and fails if a request except the very last was not answered, or one was answered twice.
+    /// Stops pinging, and checks that every request got exactly one reply. The very last request may be unanswered.
     ///
     /// # Errors
-    /// With the numbers of these requests.
+    /// Returns an error that lists the sequence numbers of the offending requests.
     pub fn ensure_undisturbed(mut self) -> Result<()> {
         self.process.signal(Signal::SIGINT)?;
         self.process.wait_exit(Duration::from_secs(10))?;
@@ -103,8 +104,8 @@ impl Pinger {
     }
 }
 
-/// A "ping socket" (icmp(7), ping_group_range) at an address, with one request sent. The kernel fills in checksum and identifier,
-/// and delivers replies only.
+/// Opens a ping socket (see `ping_group_range` in icmp(7)) on an address and sends one request. The kernel fills in the
+/// checksum and identifier, and delivers only replies.
 fn open(asker: IpAddr, target: IpAddr) -> Result<Socket> {
     let (domain, protocol, echo_request) = match target {
         IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4, 8),

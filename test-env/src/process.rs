@@ -1,5 +1,5 @@
-//! A program that runs in a namespace beside the test: identified by its process id, with its output in a file, killed when the
-//! handle is dropped.
+//! A background process that runs in a namespace during a test. It is tracked by process ID, writes its output to a
+//! file, and is killed when its handle is dropped.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 
 use crate::wait::poll_until;
 
-/// A running program. Dropping the handle kills it.
+/// A running process, which is killed when this handle is dropped.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
@@ -23,21 +23,21 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts `command` with both outputs appended to `log`. Unless `outlives` is set, the kernel kills
-    /// the program when the thread that started it ends, so start long-lived ones from a thread that
-    /// stays.
+    /// Starts `command`, appending its standard output and standard error to `log`. Unless `outlives` is set, the
+    /// kernel kills the process when the thread that started it exits, so start long-lived processes from a long-lived
+    /// thread.
     ///
     /// # Errors
-    /// When the log cannot be opened or the program cannot be started.
+    /// Returns an error if the log cannot be opened or the process cannot be started.
     pub fn start(command: Command, what: &str, log: &Path, outlives: bool) -> Result<Self> {
         let errors = open_log(log)?;
         Self::start_with_errors_to(command, what, log, errors.into(), outlives)
     }
 
-    /// As [`Self::start`], with standard error elsewhere.
+    /// Like [`Self::start`], but sends standard error to `errors`.
     ///
     /// # Errors
-    /// As [`Self::start`].
+    /// See [`Self::start`].
     pub fn start_with_errors_to(
         mut command: Command,
         what: &str,
@@ -46,10 +46,11 @@ impl Process {
         outlives: bool,
     ) -> Result<Self> {
         command.stdin(Stdio::null()).stderr(errors).stdout(open_log(log)?);
-        // A group of its own: Ctrl-C in the terminal is for the lab, which then ends its programs.
+        // Use a separate process group, so that Ctrl-C in the terminal only reaches the lab, which then terminates its
+        // processes.
         command.process_group(0);
         if !outlives {
-            // SAFETY: prctl is a plain system call, safe between fork and exec.
+            // SAFETY: `prctl` is a plain system call, so it is safe to call between fork and exec.
             unsafe {
                 command.pre_exec(|| prctl::set_pdeathsig(Signal::SIGKILL).map_err(Into::into));
             }
@@ -58,43 +59,43 @@ impl Process {
         Ok(Self { child, what: what.to_owned(), log: log.to_owned() })
     }
 
-    /// The process id.
+    /// Returns the process ID.
     #[must_use]
     pub fn pid(&self) -> Pid {
-        // A pid fits an i32 on Linux; std only widens it.
+        // On Linux, a PID always fits in an `i32`, although std returns it as a `u32`.
         Pid::from_raw(self.child.id().cast_signed())
     }
 
-    /// Sends a signal.
+    /// Sends a signal to the process.
     ///
     /// # Errors
-    /// When the program has ended and was waited for.
+    /// Returns an error if the process has exited and been reaped.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         kill(self.pid(), signal).with_context(|| format!("could not send {signal} to {}", self.what))
     }
 
-    /// Sends a signal to the program and to all processes that it has started.
+    /// Sends a signal to the process and all processes that it has started.
     ///
     /// # Errors
-    /// When all of them have ended.
+    /// Returns an error if all of them have exited.
     pub fn signal_all(&self, signal: Signal) -> Result<()> {
         killpg(self.pid(), signal).with_context(|| format!("could not send {signal} to {}", self.what))
     }
 
-    /// Whether the program has not ended yet.
+    /// Returns whether the process is still running.
     pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Exit status of the program, if it has ended.
+    /// Returns the exit status if the process has exited.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
 
-    /// Waits until the program ends by itself.
+    /// Waits for the process to exit on its own.
     ///
     /// # Errors
-    /// When it still runs after `limit`; the message holds the end of its log.
+    /// Returns an error if it is still running after `limit`. The message includes the end of its log.
     pub fn wait_exit(&mut self, limit: Duration) -> Result<ExitStatus> {
         let mut status = None;
         let waited = poll_until(limit, || {
@@ -109,14 +110,14 @@ impl Process {
         }
     }
 
-    /// Ends the program at once, as a crash would, and reaps it.
+    /// Kills the process immediately, as a crash would, and reaps it.
     pub fn kill(&mut self) {
-        // Both fail only if the program has ended already.
+        // These calls fail only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// The last lines of the program's output.
+    /// Returns the last lines of the process's output.
     #[must_use]
     pub fn log_tail(&self, lines: usize) -> String {
         tail(&self.log, lines)
@@ -129,12 +130,13 @@ impl Drop for Process {
     }
 }
 
-/// The exit code as a shell shows it: 128 and the signal for a program that a signal ended.
+/// Returns the exit code as a shell would report it, which is 128 plus the signal number for a process that was killed
+/// by a signal.
 pub(crate) fn shell_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
 }
 
-/// The last lines of a text file; a note in brackets when it cannot be read.
+/// Returns the last lines of a text file, or the error in parentheses if it cannot be read.
 pub(crate) fn tail(path: &Path, lines: usize) -> String {
     match std::fs::read_to_string(path) {
         Ok(text) => {

@@ -1,5 +1,5 @@
-//! Machines outside the cluster: the real servers of director mode, with Debian's nginx. They are on the LAN, or behind the
-//! directors, on the network that joins the hosts' second cards.
+//! Real servers for director mode, which are machines outside the cluster that run Debian's nginx. They are either on
+//! the LAN, or behind the directors on the network that connects the hosts' second interfaces.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -19,7 +19,8 @@ use crate::wait::poll_until;
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Configuration of nginx: it answers with the server's name by HTTP, and at /load with the text of [`RealServer::say_load`].
+/// The nginx configuration. It responds with the server's name, and at `/load` with the text set by
+/// [`RealServer::say_load`].
 const NGINX: &str = "user root;
 worker_processes 1;
 error_log stderr;
@@ -40,7 +41,7 @@ http {
 }
 ";
 
-/// A real server, `s1` and up, with an address of each IP version on the LAN.
+/// A real server, named `s1`, `s2` and so on, with one IPv4 and one IPv6 address on the LAN.
 #[derive(Debug)]
 pub struct RealServer {
     number: u8,
@@ -50,24 +51,25 @@ pub struct RealServer {
     web: Option<Process>,
 }
 
-/// The gateway of real servers behind the directors.
+/// The IPv4 gateway for real servers behind the directors.
 pub const GATEWAY4: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
-/// The IPv6 gateway of real servers behind the directors.
+/// The IPv6 gateway for real servers behind the directors.
 pub const GATEWAY6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0x77, 0, 0, 0, 0, 0xfe);
 
 impl RealServer {
-    /// Plugs the machine in and starts its web server on the ports 80 and 8080.
+    /// Connects the machine to the LAN and starts its web server on ports 80 and 8080.
     ///
     /// # Errors
-    /// When a part fails.
+    /// Returns an error if any step of the setup fails.
     pub fn start(lab: &Lab, number: u8) -> Result<Self> {
         Self::plug(lab, number, false)
     }
 
-    /// As [`Self::start`], behind the directors: the server is reached only through their second cards.
+    /// Like [`Self::start`], but places the server behind the directors, where it is only reachable through their
+    /// second interfaces.
     ///
     /// # Errors
-    /// When a part fails.
+    /// Returns an error if any step of the setup fails.
     pub fn start_behind(lab: &Lab, number: u8) -> Result<Self> {
         Self::plug(lab, number, true)
     }
@@ -90,10 +92,10 @@ impl RealServer {
         Ok(server)
     }
 
-    /// Gives the server the shared addresses without announcing them: the methods `direct` and `tunnel` need this.
+    /// Assigns the VIPs to the server without advertising them, as the `direct` and `tunnel` methods require.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// Returns an error if the kernel rejects the configuration.
     pub fn hold_vips(&self) -> Result<()> {
         self.netns
             .sysctl(&[("net.ipv4.conf.all.arp_ignore", "1"), ("net.ipv4.conf.all.arp_announce", "2")])?;
@@ -101,10 +103,11 @@ impl RealServer {
         self.netns.ip(&format!("addr add {v4}/32 dev lo\naddr add {v6}/128 dev lo nodad")).map(drop)
     }
 
-    /// Prepares the server as an operator does, by the definition of this host.
+    /// Sets up the server as an operator would, by running `onemac realserver apply` with the given host's
+    /// configuration.
     ///
     /// # Errors
-    /// When that fails.
+    /// Returns an error if the command fails.
     pub fn prepare(&self, host: &Host, service: &str) -> Result<()> {
         let run_dir = self.dir.join("run");
         let mut command = self.netns.command(&host.program()?.display().to_string());
@@ -115,25 +118,25 @@ impl RealServer {
         Ok(())
     }
 
-    /// Name of the server, which its web server answers with.
+    /// Returns the server's name, which is also what its web server responds with.
     #[must_use]
     pub fn name(&self) -> String {
         format!("s{}", self.number)
     }
 
-    /// Namespace of the server.
+    /// Returns the server's network namespace.
     #[must_use]
     pub fn netns(&self) -> &Netns {
         &self.netns
     }
 
-    /// MAC address of the server's card.
+    /// Returns the MAC address of the server's interface.
     #[must_use]
     pub fn mac(&self) -> String {
         format!("02:00:00:00:02:{:02x}", self.number)
     }
 
-    /// IPv4 address of the server.
+    /// Returns the server's IPv4 address.
     #[must_use]
     pub fn v4(&self) -> IpAddr {
         let last = 150 + self.number;
@@ -144,17 +147,17 @@ impl RealServer {
         }
     }
 
-    /// IPv6 address of the server.
+    /// Returns the server's IPv6 address.
     #[must_use]
     pub fn v6(&self) -> IpAddr {
         let [a, b, c, d, ..] = if self.behind { GATEWAY6 } else { addr::VIP6 }.segments();
         Ipv6Addr::new(a, b, c, d, 0, 0, 2, self.number.into()).into()
     }
 
-    /// Starts the web server and waits until it listens.
+    /// Starts the web server and waits until it is listening.
     ///
     /// # Errors
-    /// When it does not.
+    /// Returns an error if the web server fails to start.
     pub fn start_web(&mut self) -> Result<()> {
         let script = "nginx -c /etc/nginx/lab.conf -g 'daemon off;'";
         let command =
@@ -175,28 +178,28 @@ impl RealServer {
         Ok(())
     }
 
-    /// Sets the text that the web server returns as its load.
+    /// Sets the text that the web server reports as its load.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Returns an error if the file cannot be written.
     pub fn say_load(&self, load: &str) -> Result<()> {
         Ok(fs::write(self.dir.join("etc/nginx/load"), load)?)
     }
 
-    /// Stops the web server's processes, or continues them: while they are stopped, the kernel accepts connections that get no
-    /// answer.
+    /// Suspends or resumes the web server's processes. While they are suspended, the kernel still accepts connections,
+    /// but they get no response.
     ///
     /// # Errors
-    /// When no web server runs.
+    /// Returns an error if the web server is not running.
     pub fn hang_web(&self, hangs: bool) -> Result<()> {
         let signal = if hangs { Signal::SIGSTOP } else { Signal::SIGCONT };
         self.web.as_ref().context("no web server runs")?.signal_all(signal)
     }
 
-    /// Ends the web server; the machine stays.
+    /// Kills the web server, leaving the machine up.
     ///
     /// # Errors
-    /// When it does not end.
+    /// Returns an error if the web server does not exit.
     pub fn stop_web(&mut self) -> Result<()> {
         if let Some(mut process) = self.web.take() {
             process.signal(Signal::SIGKILL)?;

@@ -1,4 +1,4 @@
-//! The state of a lab as text, for a test that gives up.
+//! Dumps the state of a lab as text, for diagnosing a test that has timed out.
 
 use std::fmt::Write;
 
@@ -7,7 +7,7 @@ use crate::lab::Lab;
 use crate::netns::Netns;
 
 impl Lab {
-    /// Rules, links, routes, status and log of every host, and the switch's forwarding table.
+    /// Returns the ruleset, links, routes, status and log of every host, and the switch's forwarding table.
     #[must_use]
     pub fn report(&self) -> String {
         let mut text = String::new();
@@ -44,7 +44,7 @@ fn host_report(text: &mut String, host: &Host) {
     section(text, &format!("{name}: end of the agent's log"), &host.agent_log(60));
 }
 
-/// Removes the map of slices, which fills 200 lines; the status has their number.
+/// Removes the slice map, which takes up 200 lines. The status already shows the number of slices.
 fn without_slices(rules: &str) -> String {
     rules
         .lines()
@@ -54,7 +54,7 @@ fn without_slices(rules: &str) -> String {
 }
 
 fn section(text: &mut String, title: &str, body: &str) {
-    // Writing to a String does not fail.
+    // Writing to a `String` cannot fail.
     let _ = writeln!(text, "---- {title}\n{}", body.trim_end());
 }
 

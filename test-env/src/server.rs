@@ -1,5 +1,5 @@
-//! A small server on a host that answers with the host's name, for tests beyond a nameserver: whole large datagrams, long
-//! transfers, connections that last.
+//! A small server that replies with its host's name. It is for tests that a DNS server cannot cover, such as large
+//! datagrams, long transfers and long-lived connections.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
@@ -13,21 +13,22 @@ use socket2::{Domain, Socket, Type};
 
 use crate::netns::Netns;
 
-/// A server in a host's namespace, on UDP and TCP. Dropping the handle ends it; open connections last until their client ends
-/// them.
+/// A UDP and TCP server in a host's namespace. It stops when this handle is dropped, but established connections stay
+/// open until the client closes them.
 #[derive(Debug)]
 pub struct Server {
     stop: Arc<AtomicBool>,
 }
 
 impl Server {
-    /// Listens on `port` of each address, even before the host has it.
+    /// Listens on `port` at each address, even if the address is not assigned yet.
     ///
-    /// By UDP it answers `NAME LENGTH`, where LENGTH is that of the datagram. By TCP it first sends `NAME` and a line end; then
-    /// for each line with a number it sends that many bytes.
+    /// Over UDP, it replies with `NAME LENGTH`, where `LENGTH` is the size of the datagram it received. Over TCP, it
+    /// first sends `NAME` and a newline. Then, for each line it receives that contains a number, it sends that many
+    /// bytes.
     ///
     /// # Errors
-    /// When a socket cannot be opened.
+    /// Returns an error if a socket cannot be opened.
     pub fn start(netns: &Netns, name: &str, addresses: &[IpAddr], port: u16) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         for address in addresses {
@@ -62,7 +63,7 @@ pub(crate) fn open(address: SocketAddr, kind: Type) -> Result<Socket> {
         socket.set_only_v6(true)?;
         socket.set_freebind_v6(true)?;
     }
-    // Time after which a waiting thread checks whether it is to end; it applies to accept(2) too.
+    // The timeout lets a blocked thread check whether it should exit. It also applies to accept(2).
     socket.set_read_timeout(Some(Duration::from_millis(200)))?;
     socket.bind(&address.into())?;
     Ok(socket)
@@ -72,7 +73,7 @@ fn serve_datagrams(socket: &UdpSocket, name: &str, stop: &AtomicBool) {
     let mut buffer = vec![0; 1 << 16];
     while !stop.load(Ordering::Relaxed) {
         if let Ok((length, from)) = socket.recv_from(&mut buffer) {
-            // A client that is gone needs no answer.
+            // Ignore errors, because the client may have disappeared.
             let _ = socket.send_to(format!("{name} {length}").as_bytes(), from);
         }
     }
@@ -82,7 +83,7 @@ fn serve_connections(listener: &Socket, name: &str, stop: &AtomicBool) {
     while !stop.load(Ordering::Relaxed) {
         if let Ok((connection, _)) = listener.accept() {
             let name = name.to_owned();
-            // Some tests are about broken connections; the client's side reports them.
+            // Ignore errors here. Some tests break connections on purpose, and the client side reports them.
             thread::spawn(move || serve_connection(connection.into(), &name));
         }
     }
@@ -99,11 +100,11 @@ fn serve_connection(mut stream: TcpStream, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Sends one datagram of `length` bytes from `client` to a [`Server`] and returns the answer: the host's name, and the length
-/// that it received.
+/// Sends one datagram of `length` bytes from `client` to a [`Server`]. Returns the host name and the received length
+/// from the reply.
 ///
 /// # Errors
-/// When no answer comes within `patience`, or a second one comes.
+/// Returns an error if no reply arrives within `patience`, or if a duplicate reply arrives.
 pub fn ask_udp(
     netns: &Netns,
     client: IpAddr,
@@ -130,7 +131,7 @@ pub fn ask_udp(
 /// Connects from `client` to a [`Server`], requests `bytes` bytes, and returns the host's name.
 ///
 /// # Errors
-/// When the connection breaks, or stays silent longer than `patience`.
+/// Returns an error if the connection breaks or receives no data for longer than `patience`.
 pub fn fetch_tcp(
     netns: &Netns,
     client: IpAddr,
@@ -149,10 +150,10 @@ pub fn fetch_tcp(
     })
 }
 
-/// Opens a connection from a chosen address, in the namespace of the calling thread.
+/// Opens a connection from the given source address, in the calling thread's namespace.
 ///
 /// # Errors
-/// When it cannot be opened within that time.
+/// Returns an error if the connection is not established within `patience`.
 pub fn connect_from(client: IpAddr, server: SocketAddr, patience: Duration) -> Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(server), Type::STREAM, None)?;
     let any = client == IpAddr::V4(Ipv4Addr::UNSPECIFIED) || client == IpAddr::V6(Ipv6Addr::UNSPECIFIED);

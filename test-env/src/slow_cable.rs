@@ -1,4 +1,4 @@
-//! A cable between a host and the switch that delays frames, and loses none.
+//! A link between a host and the switch that delays frames without dropping any.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -16,26 +16,26 @@ use socket2::Socket;
 
 use crate::netns::Netns;
 
-/// Delay of the frames in one direction.
+/// The delay applied to frames in one direction.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Delay {
-    /// Delay of every frame.
+    /// Fixed delay for every frame.
     pub late: Duration,
-    /// Longest further delay, which differs from frame to frame.
+    /// Maximum additional delay, which varies from frame to frame.
     pub jitter: Duration,
-    /// Interval at which all frames come at once; zero: each by itself.
+    /// Interval at which queued frames are delivered in a burst. If it is zero, each frame is delivered individually.
     pub burst: Duration,
 }
 
-/// The cable. It passes no frame any more once this is dropped.
+/// A link with a configurable delay. It stops forwarding frames when it is dropped.
 #[derive(Debug)]
 pub struct SlowCable([Arc<Mutex<Delay>>; 2]);
 
 impl SlowCable {
-    /// Puts a cable without delay between a port and the bridge of the switch.
+    /// Inserts the link between a port and the switch's bridge, initially with no delay.
     ///
     /// # Errors
-    /// When there is no such port, or the switch has such a cable already.
+    /// Returns an error if the port does not exist or the switch already has such a link.
     pub fn insert(switch: &Netns, port: &str) -> Result<Self> {
         switch.ip(&format!(
             "link set {port} nomaster\nlink add slow type veth peer name slow-port\nlink set slow up\n\
@@ -51,7 +51,7 @@ impl SlowCable {
         })))
     }
 
-    /// Sets the delay of the frames that come to the host, and of those that leave it.
+    /// Sets the delays for frames to and from the host.
     pub fn set(&self, into: Delay, out: Delay) {
         for (way, delay) in self.0.iter().zip([into, out]) {
             *way.lock() = delay;
@@ -59,12 +59,13 @@ impl SlowCable {
     }
 }
 
-/// Opens a socket for the frames that arrive at a device. Each comes with the note that its checksum has yet to be computed.
+/// Opens a socket that receives the frames arriving on an interface. Each frame comes with a header that says whether
+/// its checksum still has to be computed.
 fn open(device: &str) -> Result<Socket> {
     let socket = packet_socket(device, libc::ETH_P_ALL)?;
     for option in [libc::PACKET_VNET_HDR, libc::PACKET_IGNORE_OUTGOING] {
         let on: libc::c_int = 1;
-        // SAFETY: both options take an int, which lives until the call returns.
+        // SAFETY: Both options take an `int`, and `on` lives until the call returns.
         let failed = unsafe {
             libc::setsockopt(socket.as_raw_fd(), libc::SOL_PACKET, option, (&raw const on).cast(), 4)
         };
@@ -86,13 +87,14 @@ fn pass(mut from: &Socket, to: &Socket, delay: &Weak<Mutex<Delay>>) {
             if !burst.is_zero() {
                 next_burst = due.next_multiple_of(burst.as_millis());
             }
-            // Bursts keep the order, also the last one: no frame of the repaired cable overtakes it.
+            // Bursts preserve the frame order. That includes the last burst, which frames sent after the delay was
+            // removed must not overtake.
             waiting.insert((due.max(next_burst), number), buffer[..length].to_vec());
         }
         while let Some(frame) =
             waiting.first_entry().filter(|frame| frame.key().0 <= began.elapsed().as_millis())
         {
-            // A port that is down loses the frame.
+            // If the port is down, the frame is dropped.
             let _ = to.send(&frame.remove());
         }
     }

@@ -1,4 +1,4 @@
-//! Configuration of a machine without onemac's part, to be compared before and after.
+//! Snapshots of a machine's configuration, excluding what onemac owns, for before-and-after comparisons.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,16 +10,16 @@ use anyhow::{Result, ensure};
 
 use crate::netns::Netns;
 
-/// The foreign state of one namespace: nftables tables, links, addresses, routes, rules and sysctls.
+/// The state of one namespace that onemac does not own: nftables tables, links, addresses, routes, rules and sysctls.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     items: BTreeMap<String, String>,
 }
 
-/// Device of onemac; lines about it are not foreign.
+/// The interface that onemac owns. Lines that mention it are excluded.
 const DEVICE: &str = "onemac0";
 
-/// Counters and clocks among the sysctls, which are not configuration.
+/// Sysctls that are counters or timers rather than configuration.
 const VOLATILE: &[&str] = &[
     "nf_conntrack_count",
     "stable_secret",
@@ -32,10 +32,10 @@ const VOLATILE: &[&str] = &[
 const DAD_PATIENCE: Duration = Duration::from_secs(30);
 
 impl Snapshot {
-    /// Takes the state of a namespace.
+    /// Takes a snapshot of a namespace.
     ///
     /// # Errors
-    /// When one of the tools fails.
+    /// Returns an error if an external command fails.
     pub fn take(netns: &Netns) -> Result<Self> {
         let mut items = BTreeMap::new();
         for table in netns.run("nft", &["list", "tables"])?.lines() {
@@ -66,11 +66,11 @@ impl Snapshot {
         Ok(Self { items })
     }
 
-    /// Takes the state of a namespace in a form that can be compared with that of another lab. Objects of onemac are included.
-    /// Counters, interface indexes and random names and addresses are left out.
+    /// Takes a snapshot of a namespace that can be compared with one from another lab. It includes onemac's own
+    /// objects, and omits counters, interface indexes, and random names and addresses.
     ///
     /// # Errors
-    /// When one of the tools fails.
+    /// Returns an error if an external command fails.
     pub fn take_comparable(netns: &Netns) -> Result<Self> {
         // A link-local address gets its local route only when duplicate address detection has finished.
         let deadline = Instant::now() + DAD_PATIENCE;
@@ -91,7 +91,7 @@ impl Snapshot {
         items.insert("static neighbours".into(), netns.ip("neigh show nud permanent")?);
         for (key, text) in &mut items {
             let mut lines: Vec<String> = text.lines().map(without_random_words).collect();
-            // The order of rules matters; that of the rest follows from the random parts.
+            // The order of rules matters. Everything else is sorted, because its order depends on the random parts.
             if key != "nftables" && !key.starts_with("rules") {
                 lines.sort();
             }
@@ -100,7 +100,7 @@ impl Snapshot {
         Ok(Self { items })
     }
 
-    /// The differences to a later snapshot, one a line; empty when there is none.
+    /// Describes each difference from a later snapshot. Returns an empty string if there are none.
     #[must_use]
     pub fn differences(&self, later: &Self) -> String {
         let mut keys: Vec<&String> = self.items.keys().chain(later.items.keys()).collect();
@@ -123,10 +123,10 @@ impl Snapshot {
         text
     }
 
-    /// Fails when a later snapshot differs.
+    /// Checks that a later snapshot is identical to this one.
     ///
     /// # Errors
-    /// With the differences.
+    /// Returns an error that lists the differences.
     pub fn ensure_same(&self, later: &Self, when: &str) -> Result<()> {
         let differences = self.differences(later);
         ensure!(differences.is_empty(), "{when}, foreign configuration differs:\n{differences}");
@@ -134,8 +134,8 @@ impl Snapshot {
     }
 }
 
-/// Removes the lines of onemac's device and the counters that run by themselves. Interface numbers stay: they would show that a
-/// device was removed and made anew.
+/// Removes the lines about onemac's interface, and counters that change on their own. Interface indexes are kept,
+/// because they reveal whether an interface was deleted and recreated.
 fn own_lines(text: &str) -> String {
     let mut lines: Vec<String> = text
         .lines()
@@ -143,7 +143,7 @@ fn own_lines(text: &str) -> String {
         .map(|line| {
             // An address may still be tentative when the first snapshot is taken.
             let mut words: Vec<&str> = line.split_whitespace().filter(|word| *word != "tentative").collect();
-            // Lifetimes count down; they follow these words.
+            // These keywords are followed by lifetimes, which count down.
             while let Some(at) =
                 words.iter().position(|word| matches!(*word, "expires" | "valid_lft" | "preferred_lft"))
             {
@@ -156,7 +156,7 @@ fn own_lines(text: &str) -> String {
     lines.join("\n")
 }
 
-/// Removes an interface index at the beginning, names of veth peers and namespaces, link-local and MAC addresses, and hashes.
+/// Removes a leading interface index, the names of veth peers and namespaces, link-local and MAC addresses, and hashes.
 fn without_random_words(line: &str) -> String {
     let is_random = |word: &str| {
         let has_hash = word.split(|c: char| !c.is_ascii_hexdigit()).any(|digits| digits.len() >= 16);
@@ -183,7 +183,7 @@ fn read_tree(dir: &Path, items: &mut BTreeMap<String, String>) {
         if path.is_dir() {
             read_tree(&path, items);
         } else if let Ok(value) = fs::read_to_string(&path) {
-            // Some sysctls can only be written; they are not configuration.
+            // Write-only sysctls are skipped, because they are not configuration.
             items.insert(name, value);
         }
     }
@@ -194,13 +194,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_device_and_lifetimes_are_left_out_and_the_rest_stays() {
+    fn omits_own_interface_and_lifetimes() {
         let text = "2: eth0 inet6 fe80::1/64 scope link valid_lft 10sec preferred_lft 5sec\n9: onemac0 inet 192.0.2.53/32";
         assert_eq!(own_lines(text), "2: eth0 inet6 fe80::1/64 scope link");
     }
 
     #[test]
-    fn a_changed_value_is_named() {
+    fn reports_changed_values() {
         let one = Snapshot { items: BTreeMap::from([("a".to_owned(), "1".to_owned())]) };
         let two = Snapshot { items: BTreeMap::from([("a".to_owned(), "2".to_owned())]) };
         assert!(one.ensure_same(&one.clone(), "then").is_ok());

@@ -1,7 +1,9 @@
-//! A switch that snoops on IGMP and forwards a group's frames by MAC address, as many do in hardware.
+//! Emulates a switch that does IGMP snooping and forwards multicast frames by MAC address, as many hardware switches
+//! do.
 //!
-//! A Linux bridge looks groups up by IP address. Frames for a cluster have the shared address, which is no group's, so a bridge
-//! that has heard a querier sends them to its routers' ports alone. Here it floods, and nft keeps the list.
+//! A Linux bridge looks up groups by IP address instead. Frames for a cluster are addressed to the VIP, which is not a
+//! group address, so a bridge that has seen a querier would send them only to its router ports. We therefore let the
+//! bridge flood, and track group membership with nftables.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -13,15 +15,16 @@ use serde_json::Value;
 use crate::bridge::Switch;
 
 impl Switch {
-    /// From now on frames to `mac` go only to ports with a member of `group`: one that has reported in the last minute, and has
-    /// not left since.
+    /// Starts forwarding frames for `mac` only to ports with a member of `group`. A member is a host that has sent a
+    /// report in the last minute and has not left the group since.
     ///
     /// # Errors
-    /// When the rules cannot be made.
+    /// Returns an error if the rules cannot be installed.
     pub fn snoop(&self, mac: &str, group: Ipv4Addr) -> Result<()> {
         self.netns().ip("link set br0 type bridge mcast_snooping 0")?;
         let group = u32::from(group);
-        // RFC 2236: 0x16 reports, 0x17 leaves. RFC 3376: 0x22 reports, with the type 3 in its first record for "no more".
+        // In RFC 2236, type 0x16 is a report and 0x17 is a leave. In RFC 3376, type 0x22 is a report, and record type 3
+        // in its first record means leave.
         let rules = format!(
             "table bridge snooping {{
                 set members {{ type ifname; size 64; flags dynamic,timeout; timeout 1m; }}
@@ -41,10 +44,10 @@ impl Switch {
         command::finish_with_input(self.netns().command("nft").args(["-f", "-"]), &rules).map(drop)
     }
 
-    /// The ports to which the group's frames go.
+    /// Returns the ports that receive the group's frames.
     ///
     /// # Errors
-    /// When the switch does not snoop.
+    /// Returns an error if snooping is not enabled.
     pub fn members(&self) -> Result<BTreeSet<String>> {
         let listing = self.netns().run("nft", &["-j", "list", "set", "bridge", "snooping", "members"])?;
         let listing: Value = serde_json::from_str(&listing)?;
@@ -57,10 +60,10 @@ impl Switch {
         elements.into_iter().flatten().map(name).collect()
     }
 
-    /// Removes all members from the list, as if their reports had expired.
+    /// Removes all group members, as if their reports had expired.
     ///
     /// # Errors
-    /// When the switch does not snoop.
+    /// Returns an error if snooping is not enabled.
     pub fn forget_members(&self) -> Result<()> {
         self.netns().run("nft", &["flush", "set", "bridge", "snooping", "members"]).map(drop)
     }

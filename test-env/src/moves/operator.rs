@@ -1,4 +1,4 @@
-//! Carries moves out, and waits until the cluster has followed.
+//! Runs operations on a cluster and waits until they have taken effect.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,33 +18,33 @@ use crate::host::Host;
 use crate::lab::{Lab, owned_slices};
 use crate::tcp::Crowd;
 
-/// Time limit for a move. Generous: other work may hold both processors.
+/// Timeout for an operation. It is generous because other work may be using both CPUs.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Addresses that [`Change::MoreVips`] adds.
 const MORE_VIPS: [&str; 2] = ["192.0.2.54", "2001:db8:0:1::54"];
 
-/// A move that was carried out.
+/// A completed operation.
 #[derive(Clone, Copy, Debug)]
 pub struct Done {
-    /// The move.
+    /// The operation that was run.
     pub what: Move,
-    /// The host on which it was typed, if that matters.
+    /// The host on which the command was run, for operations that can be issued from any host.
     pub typed_at: u8,
-    /// Time at which the move began.
+    /// Time at which the operation started.
     pub from: Instant,
-    /// Time at which all hosts had followed.
+    /// Time at which it had taken effect on all hosts.
     pub to: Instant,
 }
 
 impl Done {
-    /// Time until all hosts had followed.
+    /// Returns how long the operation took to take effect on all hosts.
     #[must_use]
     pub fn took(&self) -> Duration {
         self.to - self.from
     }
 }
 
-/// The operator who types the commands.
+/// A simulated operator that runs commands on the cluster.
 #[derive(Debug)]
 pub struct Operator<'a> {
     lab: &'a Lab,
@@ -52,19 +52,20 @@ pub struct Operator<'a> {
     dice: Dice,
     definition: Definition,
     vips: Vec<IpAddr>,
-    /// Two files of the program; a host runs one of them.
+    /// Two binaries to switch between. Each host runs one of them.
     programs: [PathBuf; 2],
-    /// Index of each host's program in `programs`.
+    /// For each host, the index of its current binary in `programs`.
     runs: Vec<usize>,
 }
 
 impl<'a> Operator<'a> {
-    /// Gives every host a program of its own, which can be replaced. The agents are to be started after this.
+    /// Installs a separate, replaceable binary on every host. Call this before starting the agents.
     ///
-    /// An upgrade puts the program named by `ONEMAC_NEXT_BIN` in place, or another copy of the same.
+    /// An upgrade installs the binary named by `ONEMAC_NEXT_BIN`, or another copy of the same binary if that is not
+    /// set.
     ///
     /// # Errors
-    /// When the program is not there.
+    /// Returns an error if the binary does not exist.
     pub fn prepare(lab: &'a Lab, seed: u64) -> Result<Self> {
         let first = binary()?;
         let next = std::env::var_os("ONEMAC_NEXT_BIN").map_or_else(|| first.clone(), PathBuf::from);
@@ -82,20 +83,20 @@ impl<'a> Operator<'a> {
         Ok(Self { lab, model, dice, definition, vips, programs, runs })
     }
 
-    /// State of the cluster, from which the next moves follow.
+    /// Returns the modelled cluster state, which determines the operations that are valid next.
     #[must_use]
     pub fn model(&self) -> &Model {
         &self.model
     }
 
-    /// Carries a move out, and waits until all hosts have followed. The crowd is needed for a leaving host: its connections are
-    /// renewed, since they cannot outlive it.
+    /// Runs an operation and waits until it has taken effect on all hosts. `crowd` is needed when a host leaves,
+    /// because that host's connections cannot outlive it and have to be reopened.
     ///
     /// # Errors
-    /// When the move is not possible now, the program refuses it, or the hosts do not follow.
+    /// Returns an error if the operation is not currently valid, the command fails, or the hosts do not apply it.
     pub fn make(&mut self, what: Move, crowd: Option<&Crowd>) -> Result<Done> {
         ensure!(self.model.allows(what), "{what} is not possible now");
-        // Any living host can take the command.
+        // The command can be run on any live host.
         let living = self.model.living();
         let typed_at = *self.dice.pick(&living).context("no host lives")?;
         let from = Instant::now();
@@ -167,14 +168,14 @@ impl<'a> Operator<'a> {
         self.lab.wait_until("the newcomer is heard", PATIENCE, || {
             Ok(matches!(host.status()?["state"].as_str(), Some("serving" | "draining")))
         })?;
-        // Only the agent knows whether it left drained for good.
+        // Only the agent knows whether its drain has persisted across the restart.
         if host.status()?["state"] == "draining" {
             type_in(host, &["resume", "--host", &host.name()])?;
         }
         Ok(())
     }
 
-    /// Writes the change into the definition.
+    /// Applies the change to the configuration.
     fn change(&mut self, change: Change) {
         let name = |number: u8| format!("h{number}");
         match change {
@@ -199,7 +200,7 @@ impl<'a> Operator<'a> {
         }
     }
 
-    /// Writes the file on all hosts before the first one reads it.
+    /// Writes the config file on all hosts first, and then reloads each of them.
     fn reload(&self) -> Result<()> {
         for host in self.lab.hosts() {
             host.write_definition(&self.definition)?;
@@ -224,18 +225,18 @@ impl<'a> Operator<'a> {
         Ok(())
     }
 
-    /// Identifies an execution of a program: by the address at which the kernel has mapped it.
+    /// Identifies the agent's current execution by the address at which the kernel has mapped its binary.
     fn execution(&self, number: u8) -> Result<String> {
         let pid = self.lab.host(number.into()).agent_pid().context("no agent")?;
         let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
         Ok(maps.lines().next().unwrap_or_default().to_owned())
     }
 
-    /// Waits until the agent has executed its program anew, from the file that is installed now.
+    /// Waits until the agent has re-executed itself from the currently installed binary.
     fn wait_executed(&self, number: u8, former: &str) -> Result<()> {
         let host = self.lab.host(number.into());
         let program = host.program()?;
-        // The path may differ there, since an agent has mounts of its own.
+        // Compare inodes rather than paths, because the agent has its own mounts and may see a different path.
         let file = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino()));
         let executed = || {
             ensure!(self.execution(number)? != former, "it has not been executed");
@@ -251,7 +252,7 @@ impl<'a> Operator<'a> {
         self.lab.wait_until("the agent executes its program", PATIENCE, executed).map(drop)
     }
 
-    /// Whether a host's status agrees with the model about every host.
+    /// Returns whether a status matches the model for every host.
     fn shows(&self, status: &Value, what: Move) -> bool {
         let hosts: Vec<&Value> = status["hosts"].as_array().into_iter().flatten().collect();
         let defined: Vec<String> = self.model.defined().iter().map(|number| format!("h{number}")).collect();
@@ -274,7 +275,8 @@ impl<'a> Operator<'a> {
             })
     }
 
-    /// Waits until all living agents have one view, own every slice once between them, and have a status that `shows` accepts.
+    /// Waits until all running agents have the same view, every slice has exactly one owner, and `shows` accepts the
+    /// status of each agent.
     fn wait_agreed(&self, what: &str, shows: impl Fn(&Value) -> Result<bool>) -> Result<Duration> {
         self.lab.wait_until(what, PATIENCE, || {
             let mut views = BTreeSet::new();
@@ -309,7 +311,7 @@ fn owns_nothing(status: &Value, host: &Host) -> Result<bool> {
     Ok(slices(told.with_context(|| format!("no {name} in the status"))?) == 0)
 }
 
-/// Slices of all services of a host, by a status.
+/// Returns a host's total number of slices over all services, given its entry in a status.
 fn slices(host: &Value) -> u64 {
     host["slices"].as_object().into_iter().flatten().filter_map(|(_, count)| count.as_u64()).sum()
 }

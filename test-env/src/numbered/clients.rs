@@ -1,4 +1,4 @@
-//! The clients: one thread that sends for all addresses, and one for each family that receives the answers.
+//! The numbered clients. One thread sends for all addresses, and one thread per address family receives the replies.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::net::{IpAddr, SocketAddr, SocketAddrV4, SocketAddrV6, UdpSocket};
@@ -22,28 +22,28 @@ use super::{BEFORE_AGENTS, Message, PORT, be_urgent};
 use crate::netns::Netns;
 use crate::topology::{addr, client_v4, client_v6};
 
-/// Time to listen for second answers after the last query.
+/// How long to listen for duplicate replies after the last query.
 const LINGER: Duration = Duration::from_millis(500);
-/// Time without an answer after which a receiving thread checks whether it is to end.
+/// Receive timeout, after which a receiver thread checks whether it should exit.
 const LOOK: Duration = Duration::from_millis(50);
-/// Time between two batches of queries. Their copies for all hosts must fit into the 1,000 packets of one processor's backlog
-/// (net.core.netdev_max_backlog), so it cannot be much longer.
+/// Interval between batches of queries. It cannot be much longer, because the copies of a batch for all hosts must fit
+/// into one CPU's backlog of 1,000 packets (`net.core.netdev_max_backlog`).
 const STEP: Duration = Duration::from_micros(500);
-/// Span of missed queries that a delayed sender still sends; the rest is left out.
+/// How far a delayed sender catches up. Queries that are more overdue than this are skipped.
 const CATCH_UP: Duration = Duration::from_millis(2);
 
-/// Numbers of clients, and the time between their queries.
+/// The number of clients and their query interval.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// IPv4 clients.
+    /// Number of IPv4 clients.
     pub v4: u16,
-    /// IPv6 clients.
+    /// Number of IPv6 clients.
     pub v6: u16,
-    /// Time between two queries of a client.
+    /// Interval between a client's queries.
     pub every: Duration,
 }
 
-/// Clients that send all the time.
+/// Clients that send queries continuously.
 #[derive(Debug)]
 pub struct Clients {
     shared: Arc<Shared>,
@@ -55,21 +55,21 @@ pub struct Clients {
 struct Shared {
     clients: Vec<IpAddr>,
     started: Instant,
-    /// Wall clock at [`Self::started`]; the kernel's times of datagrams are by that clock.
+    /// Wall-clock time at [`Self::started`]. The kernel timestamps datagrams with this clock.
     started_unix: Duration,
-    /// Time of each client's last answer, in microseconds from the start.
+    /// Time of each client's latest reply, in microseconds since the start.
     last_us: Vec<AtomicU64>,
-    /// Number of the host that gave each client's last answer.
+    /// Number of the host that sent each client's latest reply.
     last_host: Vec<AtomicU8>,
     stop_sending: AtomicBool,
     stop_listening: AtomicBool,
 }
 
 impl Clients {
-    /// Starts to send to the shared addresses from the clients' namespace.
+    /// Starts sending queries to the VIPs from the clients' namespace.
     ///
     /// # Errors
-    /// When the sockets cannot be opened.
+    /// Returns an error if the sockets cannot be opened.
     pub fn start(netns: &Netns, load: Load) -> Result<Self> {
         let mut clients = client_v4(load.v4);
         clients.extend(client_v6(load.v6));
@@ -99,24 +99,24 @@ impl Clients {
         Ok(Self { shared, sender, receivers })
     }
 
-    /// Whether every client has had an answer since `moment`.
+    /// Returns whether every client has received a reply since `moment`.
     #[must_use]
     pub fn all_answered_since(&self, moment: Instant) -> bool {
         let since = micros(moment.saturating_duration_since(self.shared.started));
         self.shared.last_us.iter().all(|last| last.load(Ordering::Relaxed) > since)
     }
 
-    /// Number of clients whose last answer came from the host of this number. This is cheap, so it does not disturb the
-    /// measurement.
+    /// Returns the number of clients whose latest reply came from the given host. This is cheap enough not to disturb
+    /// the measurement.
     #[must_use]
     pub fn served_by(&self, host: u8) -> usize {
         self.shared.last_host.iter().filter(|last| last.load(Ordering::Relaxed) == host).count()
     }
 
-    /// Ends the queries, waits for late answers and returns the results.
+    /// Stops sending, waits for late replies and returns the results.
     ///
     /// # Errors
-    /// When a thread has panicked.
+    /// Returns an error if a thread panicked.
     pub fn stop(self) -> Result<Results> {
         let panicked = |_| anyhow!("a thread of the numbered clients panicked");
         self.shared.stop_sending.store(true, Ordering::Relaxed);
@@ -144,8 +144,8 @@ fn micros(span: Duration) -> u64 {
     u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Sends each client's next number when it is due; the clients' turns are spread evenly over `every`. Returns the times at which
-/// each client sent its numbers, in microseconds from the start.
+/// Sends each client's next query when it is due, spreading the clients evenly over `every`. Returns the send times of
+/// each client's queries, in microseconds since the start.
 fn send(v4: &UdpSocket, v6: &UdpSocket, every: Duration, shared: &Shared) -> Vec<Vec<u64>> {
     be_urgent(BEFORE_AGENTS);
     let count = shared.clients.len();
@@ -157,11 +157,11 @@ fn send(v4: &UdpSocket, v6: &UdpSocket, every: Duration, shared: &Shared) -> Vec
         let now = Instant::now();
         due = due.max(now.checked_sub(CATCH_UP).unwrap_or(due));
         while due <= now {
-            // There are never more clients than addresses, of which a u16 counts.
-            // Numbers of one client never reach a u32 in any run of a lab.
+            // The casts cannot truncate: the number of client addresses fits in a `u16`, and no lab runs long enough
+            // for a sequence number to overflow a `u32`.
             let message = Message { client: client as u16, number: sent[client].len() as u32, host: 0 };
             sent[client].push(micros(shared.started.elapsed()));
-            // A number that the kernel does not send counts as unanswered.
+            // A query that the kernel fails to send counts as unanswered.
             let _ = ask(v4, v6, shared.clients[client], &message.bytes());
             client = (client + 1) % count;
             due += pause;
@@ -171,7 +171,7 @@ fn send(v4: &UdpSocket, v6: &UdpSocket, every: Duration, shared: &Shared) -> Vec
     sent
 }
 
-/// Sends from the client's address by the one socket of its family.
+/// Sends a datagram from the client's address, using the shared socket for its address family.
 fn ask(v4: &UdpSocket, v6: &UdpSocket, client: IpAddr, bytes: &[u8]) -> nix::Result<usize> {
     let data = [IoSlice::new(bytes)];
     match client {
@@ -191,12 +191,12 @@ fn ask(v4: &UdpSocket, v6: &UdpSocket, client: IpAddr, bytes: &[u8]) -> nix::Res
     }
 }
 
-/// Receives answers of one family until told to stop.
+/// Receives replies for one address family until it is asked to stop.
 fn receive(socket: &UdpSocket, shared: &Shared) -> Vec<Answer> {
     be_urgent(BEFORE_AGENTS);
     let mut answers = Vec::new();
     while !shared.stop_listening.load(Ordering::Relaxed) {
-        // A timeout, or a datagram that is no answer: the missing numbers show it.
+        // Ignore timeouts and datagrams that are not valid replies. They show up as lost queries.
         let Ok(Some(answer)) = take(socket, shared) else { continue };
         let client = usize::from(answer.client);
         if let (Some(at), Some(host)) = (shared.last_us.get(client), shared.last_host.get(client)) {

@@ -1,9 +1,9 @@
-//! Numbered datagrams: every client sends numbers one after another, every host adds its own to the answer, and no number may
-//! ever be answered twice.
+//! A load generator that uses numbered datagrams. Every client sends consecutive sequence numbers, every host adds its
+//! own number to the reply, and no query may ever be answered twice.
 //!
-//! [`crate::dns`] tests this with real servers for some hundred queries a second, this module for tens of thousands: client and
-//! server are a few lines each, so that two cores carry the rate together with the hosts under test. The times of answers are the
-//! kernel's, so a late thread does not lengthen a silence.
+//! [`crate::dns`] tests this with real DNS servers at a few hundred queries per second, while this module handles tens
+//! of thousands. The client and server are minimal, so that two cores can sustain that rate alongside the hosts under
+//! test. Replies are timestamped by the kernel, so a delayed thread does not inflate the measured outage.
 
 mod clients;
 mod responder;
@@ -15,24 +15,24 @@ pub use clients::{Clients, Load};
 pub use responder::Responder;
 pub use results::{Results, Silence, Twice};
 
-/// Priority before the agents and all ordinary programs, for clients and servers: a busy machine must slow the hosts under test,
-/// not the instruments.
+/// Real-time priority for test clients and servers, above the agents and all normal processes. A busy machine must slow
+/// down the hosts under test, not the measurement.
 pub const BEFORE_AGENTS: i32 = 2;
-/// Priority equal to the agents', before all ordinary programs.
+/// The same real-time priority as the agents, above all normal processes.
 pub const AS_AGENTS: i32 = 1;
 
-/// Gives the calling thread this real-time priority.
+/// Sets the real-time priority of the calling thread.
 pub fn be_urgent(priority: i32) {
     let urgent = sched_param { sched_priority: priority };
-    // SAFETY: the pointer is to an initialised sched_param that lives through the call; 0 names the calling
-    // thread. Where it is refused, what is measured is at most too long.
+    // SAFETY: The pointer refers to an initialised `sched_param` that outlives the call, and 0 means the calling
+    // thread. If the call fails, the worst effect is that measured times are too long.
     unsafe { sched_setscheduler(0, SCHED_RR, &raw const urgent) };
 }
 
-/// Port on the shared addresses.
+/// The port that the responders listen on at the VIPs.
 const PORT: u16 = 7007;
 
-/// Contents of a datagram: number of the client, number of the query, and in the answer the number of the host.
+/// The payload of a datagram: the client number, the sequence number and, in a reply, the host number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Message {
     client: u16,
@@ -60,7 +60,7 @@ mod tests {
     use super::Message;
 
     #[test]
-    fn a_message_reads_back_and_other_lengths_do_not() {
+    fn message_round_trips_and_rejects_wrong_length() {
         let message = Message { client: 499, number: 70_000, host: 16 };
         assert_eq!(Message::read(&message.bytes()), Some(message));
         assert_eq!(Message::read(&message.bytes()[..6]), None);

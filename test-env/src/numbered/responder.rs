@@ -1,4 +1,4 @@
-//! The server of one host: returns every query with the host's number.
+//! The server on each host, which echoes every query with the host's number added.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::AsFd;
@@ -14,20 +14,21 @@ use super::{BEFORE_AGENTS, Message, PORT, be_urgent};
 use crate::netns::Netns;
 use crate::server::open;
 
-/// Size of the queue: enough for the queries of some tenths of a second, in which a busy machine may not run the thread.
+/// Socket buffer size. It holds a few tenths of a second's worth of queries, because a busy machine may not run the
+/// thread for that long.
 pub(super) const QUEUE_BYTES: usize = 8 << 20;
 
-/// A running server. Dropping the handle ends it soon.
+/// A running server. It stops shortly after this handle is dropped.
 #[derive(Debug)]
 pub struct Responder {
     stop: Arc<AtomicBool>,
 }
 
 impl Responder {
-    /// Listens on the shared addresses in the namespace of host `number`, even before the host has them.
+    /// Listens on the VIPs in the namespace of host `number`, even if they are not assigned yet.
     ///
     /// # Errors
-    /// When a socket cannot be opened.
+    /// Returns an error if a socket cannot be opened.
     pub fn start(netns: &Netns, number: u8, vips: &[IpAddr]) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         for vip in vips {
@@ -55,7 +56,7 @@ fn serve(socket: &UdpSocket, number: u8, stop: &AtomicBool) {
     while !stop.load(Ordering::Relaxed) {
         let Ok((length, from)) = socket.recv_from(&mut buffer) else { continue };
         if let Some(query) = Message::read(&buffer[..length]) {
-            // A host without its cable cannot answer; the client's results show it.
+            // A host cannot reply while it is disconnected. That shows up in the client's results.
             let _ = socket.send_to(&Message { host: number, ..query }.bytes(), from);
         }
     }

@@ -1,4 +1,4 @@
-//! Results of the numbered clients, and their evaluation.
+//! Collects and analyses the results of the numbered clients.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,49 +9,49 @@ use anyhow::{Result, ensure};
 
 use crate::failure::SafetyViolation;
 
-/// One answer.
+/// A reply to a query.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Answer {
     pub client: u16,
     pub number: u32,
     pub host: u8,
-    /// Time of arrival by the kernel, in microseconds from the start.
+    /// The kernel's receive timestamp, in microseconds since the start.
     pub at_us: u64,
-    /// Whether it came from the shared address that was asked.
+    /// Whether the reply came from the VIP that was queried.
     pub from_vip: bool,
 }
 
-/// All queries and answers.
+/// All queries and replies of a run.
 #[derive(Clone, Debug)]
 pub struct Results {
     clients: Vec<IpAddr>,
     started: Instant,
     started_unix: Duration,
-    /// By client: times at which its numbers were sent, in microseconds from the start.
+    /// The send times of each client's queries, in microseconds since the start.
     sent: Vec<Vec<u64>>,
-    /// Answers by client, then in the order of arrival.
+    /// Each client's replies, in order of arrival.
     answers: Vec<Vec<Answer>>,
     strange: usize,
 }
 
-/// A number that was answered twice.
+/// A query that got more than one reply.
 #[derive(Clone, Debug)]
 pub struct Twice {
-    /// Client that sent the number.
+    /// The client that sent the query.
     pub client: IpAddr,
-    /// The number.
+    /// The query's sequence number.
     pub number: u32,
-    /// The hosts that answered, with the times from the start of the clients.
+    /// The hosts that replied, each with the time of its reply since the clients started.
     pub answers: Vec<(u8, Duration)>,
 }
 
-/// Time that a client waited: from a number that it sent until that or a later one was answered. Numbers that the clients did not
-/// send in time, on a busy machine, cause no silence.
+/// A period in which a client waited, from sending a query until that query or a later one was answered. If a busy
+/// machine prevents the clients from sending on time, that does not count as an outage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Silence {
-    /// Duration of the silence.
+    /// Duration of the outage.
     pub length: Duration,
-    /// Time at which the number was sent, from the start of the clients.
+    /// Time at which the query was sent, relative to the start of the clients.
     pub from: Duration,
     /// The client that waited.
     pub client: IpAddr,
@@ -77,25 +77,25 @@ impl Results {
         Self { clients, started, started_unix, sent, answers, strange }
     }
 
-    /// Time at which the clients started.
+    /// Returns the time at which the clients started.
     #[must_use]
     pub fn started(&self) -> Instant {
         self.started
     }
 
-    /// Numbers sent.
+    /// Returns the number of queries sent.
     #[must_use]
     pub fn sent(&self) -> usize {
         self.sent.iter().map(Vec::len).sum()
     }
 
-    /// Wall clock time since 1970 at this time after the start of the clients: to find it in a log.
+    /// Converts a time since the start of the clients to Unix time, for finding it in a log.
     #[must_use]
     pub fn unix(&self, since_start: Duration) -> Duration {
         self.started_unix + since_start
     }
 
-    /// Numbers without an answer.
+    /// Returns the number of queries that got no reply.
     #[must_use]
     pub fn lost(&self) -> usize {
         let answered: usize = self
@@ -111,7 +111,7 @@ impl Results {
         self.sent() - answered
     }
 
-    /// Numbers with more than one answer.
+    /// Returns the queries that got more than one reply.
     #[must_use]
     pub fn twice(&self) -> Vec<Twice> {
         let mut found = Vec::new();
@@ -127,10 +127,10 @@ impl Results {
         found
     }
 
-    /// Fails if a number was answered twice, or an answer came without a query.
+    /// Checks that no query was answered twice and that every reply matches a query.
     ///
     /// # Errors
-    /// With the first of these numbers.
+    /// Returns an error that lists the first few duplicates, or the number of unmatched replies.
     pub fn ensure_never_twice(&self, what: &str) -> Result<()> {
         let twice = self.twice();
         let some: Vec<String> = twice.iter().take(10).map(ToString::to_string).collect();
@@ -143,14 +143,14 @@ impl Results {
         Ok(())
     }
 
-    /// The longest silence of any client that began in a span of time.
+    /// Returns the longest outage of any client that started between `from` and `to`.
     #[must_use]
     pub fn longest_silence(&self, from: Instant, to: Instant) -> Option<Silence> {
         self.silences(from, to, Duration::ZERO).into_iter().map(|(silence, _)| silence).max()
     }
 
-    /// The silences of at least this length that began in a span of time, and the hosts that ended them, if
-    /// any did.
+    /// Returns the outages that started between `from` and `to` and lasted at least `least`, each with the host whose
+    /// reply ended it, if any.
     #[must_use]
     pub fn silences(&self, from: Instant, to: Instant, least: Duration) -> Vec<(Silence, Option<u8>)> {
         let span = [from, to].map(|moment| moment.saturating_duration_since(self.started));
@@ -160,17 +160,17 @@ impl Results {
             .collect()
     }
 
-    /// Silences of a client: one for each answered number, and one for each row of unanswered ones.
+    /// Returns a client's outages: one for each answered query, and one for each run of consecutive unanswered queries.
     fn silences_of(&self, client: usize, [from, to]: [Duration; 2]) -> Vec<(Silence, Option<u8>)> {
         let sent = &self.sent[client];
         let mut answered: Vec<Option<(Duration, u8)>> = vec![None; sent.len()];
         for answer in &self.answers[client] {
-            // The first one counts: answers are in the order of arrival.
+            // The replies are in order of arrival, and only the first one counts.
             let at = Duration::from_micros(answer.at_us);
             answered[answer.number as usize].get_or_insert((at, answer.host));
         }
         let mut found = Vec::new();
-        // From the back: the end of a silence is the first answer to this number or to a later one.
+        // Iterate backwards, because an outage ends with the first reply to this query or to any later one.
         let mut end: Option<(Duration, u8)> = None;
         for (number, &sent_us) in sent.iter().enumerate().rev() {
             end = answered[number].into_iter().chain(end).min();
@@ -187,7 +187,7 @@ impl Results {
         found
     }
 
-    /// Number of clients that each host answered last, by the host's number.
+    /// Returns the number of clients that each host replied to last, keyed by host number.
     #[must_use]
     pub fn shares(&self) -> BTreeMap<u8, usize> {
         let mut shares = BTreeMap::new();
@@ -213,7 +213,7 @@ mod tests {
         Answer { client, number, host, at_us: at_ms * 1000, from_vip: true }
     }
 
-    /// Results of clients that sent these counts of numbers, one every 100 ms.
+    /// Builds results for clients that sent the given numbers of queries, one every 100 ms.
     fn results(started: Instant, counts: &[u64], answers: Vec<Answer>) -> Results {
         let clients = (1..=counts.len() as u8).map(|n| IpAddr::from([198, 18, 0, n])).collect();
         let sent = counts.iter().map(|&count| (0..count).map(|n| n * 100_000).collect()).collect();
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_with_two_answers_is_found_whoever_gave_them() {
+    fn detects_duplicates_from_same_or_different_hosts() {
         let now = Instant::now();
         let log = results(now, &[2, 2], vec![answer(0, 0, 1, 1), answer(1, 0, 1, 1), answer(0, 0, 2, 9)]);
         let twice = log.twice();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_to_a_number_never_sent_is_strange() {
+    fn rejects_replies_that_match_no_query() {
         let now = Instant::now();
         assert!(results(now, &[1], vec![answer(0, 0, 1, 1)]).ensure_never_twice("here").is_ok());
         assert!(results(now, &[1], vec![answer(0, 1, 1, 1)]).ensure_never_twice("here").is_err());
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silence_lasts_from_a_number_without_answer_to_the_first_answer_to_a_later_one() {
+    fn outage_spans_from_lost_query_to_next_reply() {
         let now = Instant::now();
         let at = |ms| now + Duration::from_millis(ms);
         let ms = Duration::from_millis;
@@ -253,13 +253,13 @@ mod tests {
         assert_eq!((longest.length, longest.from), (ms(205), ms(100)));
         assert_eq!(longest.client, IpAddr::from([198, 18, 0, 1]));
         assert_eq!(log.silences(now, at(500), ms(200)), vec![(longest, Some(2))]);
-        // Without a loss, the wait for a late answer is a silence too.
+        // Waiting for a late reply counts as an outage even if nothing was lost.
         assert_eq!(log.longest_silence(at(300), at(500)).unwrap().length, ms(10));
         assert_eq!(log.longest_silence(now, at(50)).unwrap().length, ms(7));
     }
 
     #[test]
-    fn a_silence_that_nobody_ends_lasts_to_the_end() {
+    fn unrecovered_outage_extends_to_end_of_interval() {
         let now = Instant::now();
         let end = now + Duration::from_millis(350);
         let log = results(now, &[3], vec![answer(0, 0, 1, 1)]);

@@ -1,4 +1,4 @@
-//! Connections that last through the run, and the list of those that may break.
+//! Manages the long-lived connections of a soak test, and tracks which of them are allowed to break.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -14,21 +14,21 @@ use crate::tcp::{Crowd, How, Load, Seen};
 use crate::wait::poll_until;
 
 const CONNECTIONS: usize = 60;
-/// Time without an answer after which a connection is stalled.
+/// A connection counts as stalled if it gets no reply for this long.
 const STANDS: Duration = Duration::from_secs(20);
-/// Time after which servers have begun to end their connections.
+/// Time to wait for the servers to start closing their connections.
 const CUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(super) struct Connections<'a> {
     lab: &'a Lab,
     crowd: Option<Crowd>,
-    /// Connections that may break, or whose end has been reported.
+    /// Connections that are allowed to break, or that have already been reported as broken.
     excused: HashSet<SocketAddr>,
     opened: usize,
     of_dead: usize,
     broken: usize,
-    /// Connections of hosts whose lease expired because the machine stalled.
+    /// Number of connections on hosts whose lease expired because the machine stalled.
     starved: usize,
 }
 
@@ -76,7 +76,7 @@ impl<'a> Connections<'a> {
         Some(format!("{} connections broken, the first: {}", broken.len(), broken.first()?))
     }
 
-    /// Waits until no connection stands still, except those that may break.
+    /// Waits until no connection is stalled, apart from those that are allowed to break.
     pub(super) fn wait_mended(&self) -> Result<()> {
         let stands =
             |one: &Seen| one.ended.is_none() && one.waits > STANDS && !self.excused.contains(&one.client);
@@ -84,8 +84,8 @@ impl<'a> Connections<'a> {
         mended.map(drop).context("a connection is stalled")
     }
 
-    /// Ends all connections in order, and also those that a dead host's server still has: its clients have ended them, but could
-    /// not tell the server.
+    /// Closes all connections gracefully. This also closes connections that remain on a failed host's server because
+    /// their clients could not reach it when they closed them.
     pub(super) fn close(&mut self) -> Result<()> {
         if let Some(crowd) = self.crowd.take() {
             crowd.close()?;
@@ -96,7 +96,7 @@ impl<'a> Connections<'a> {
         poll_until(PATIENCE, || Ok(left() == 0)).map(drop).context("servers have connections left")
     }
 
-    /// Breaks all connections.
+    /// Drops all connections without closing them gracefully.
     pub(super) fn forget(&mut self) {
         self.crowd = None;
     }
