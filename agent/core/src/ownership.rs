@@ -1,64 +1,64 @@
-//! The owner of each slice: balanced rendezvous with a home.
+//! Assigns slices to hosts using balanced rendezvous hashing with a home table.
 //!
-//! A pure function of the cluster's name, the service, the configured hosts with their weights, and which
-//! of them are eligible now. Specified, apart from this code and with vectors of an independent script, in
-//! `docs/internals/ownership.md`. In short:
+//! The assignment is a pure function of the cluster name, the service, the configured hosts and their weights, and
+//! which hosts are currently eligible. It is specified separately in `docs/internals/ownership.md`, with test vectors
+//! from an independent script. In short:
 //!
-//! 1. every (slice, host) pair has a BLAKE3 score;
-//! 2. the *home* table gives each configured host its quota of slices, best scores first;
-//! 3. eligible hosts keep their home slices; the slices of the others are dealt out, again by score,
-//!    to the eligible hosts that are below their quota.
+//! 1. Every (slice, host) pair has a BLAKE3 score.
+//! 2. The *home* table gives each configured host its quota of slices, highest scores first.
+//! 3. Eligible hosts keep their home slices. The slices of the other hosts are distributed, again by score, among the
+//!    eligible hosts that are below their quota.
 //!
-//! Step 3 is why the first death in a whole cluster moves the dead host's slices and no other.
+//! Because of step 3, the first failure in a complete cluster moves only the failed host's slices.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
 
-/// Domain separation of the scores; a change of the algorithm must change it.
+/// Domain separation string for the scores. It must change whenever the algorithm does.
 const CONTEXT: &[u8] = b"onemac/ownership/1";
 
-/// Slices and their owners for one service.
+/// The owner of each slice of one service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
     hosts: Vec<String>,
-    /// Index into `hosts`, by slice; `NOBODY` where no host is eligible.
+    /// For each slice, the owner's index in `hosts`, or `NOBODY` if no host is eligible.
     owners: Vec<u16>,
 }
 
 const NOBODY: u16 = u16::MAX;
 
 impl Table {
-    /// The owner of `slice`; `None` if no host is eligible (or there is no such slice).
+    /// Returns the owner of `slice`, or `None` if no host is eligible or the slice does not exist.
     pub fn owner(&self, slice: u32) -> Option<&str> {
         self.hosts.get(usize::from(*self.owners.get(slice as usize)?)).map(String::as_str)
     }
 
-    /// The slices of `host`, ascending.
+    /// Returns the slices owned by `host`, in ascending order.
     pub fn slices_of<'a>(&'a self, host: &'a str) -> impl Iterator<Item = u32> + 'a {
         (0..self.owners.len() as u32).filter(move |&s| self.owner(s) == Some(host))
     }
 
-    /// Number of slices.
+    /// Returns the number of slices.
     pub fn slices(&self) -> u32 {
         self.owners.len() as u32
     }
 }
 
-/// A configured host as ownership sees it.
+/// A configured host, as input to the ownership calculation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// Share relative to the other hosts, 0..=100; a host with 0 owns nothing.
+    /// The host's share relative to the other hosts, in the range 0..=100. A host with weight 0 owns no slices.
     pub weight: u8,
-    /// Whether the host may own slices now: alive, serving, and healthy for this service.
+    /// Whether the host may currently own slices, meaning that it is alive, serving and healthy for this service.
     pub eligible: bool,
 }
 
 /// Computes the table for one service.
 ///
-/// `hosts` holds every configured host; `slices` is the number of slices. Cost: one BLAKE3 stream of
-/// `8 * slices` bytes a host and a sort of the pairs that are dealt out.
+/// `hosts` contains every configured host, and `slices` is the number of slices. The cost is one BLAKE3 stream of `8 *
+/// slices` bytes per host, plus sorting the (slice, host) pairs that are considered for assignment.
 pub fn table(cluster: &str, service: &str, hosts: &BTreeMap<String, Candidate>, slices: u32) -> Table {
     let scores: Vec<Vec<u64>> = hosts.keys().map(|host| scores(cluster, service, host, slices)).collect();
     let weights: Vec<u64> = hosts.values().map(|c| u64::from(c.weight)).collect();
@@ -71,7 +71,7 @@ pub fn table(cluster: &str, service: &str, hosts: &BTreeMap<String, Candidate>, 
     Table { hosts: hosts.keys().cloned().collect(), owners }
 }
 
-/// Keeps the home slices of eligible hosts, up to their quota, and deals out the rest.
+/// Lets eligible hosts keep their home slices, up to their quota, and distributes the rest.
 fn refill(home: &[u16], scores: &[Vec<u64>], weights: &[u64], slices: u32) -> Vec<u16> {
     let mut held: Vec<Vec<u32>> = vec![Vec::new(); scores.len()];
     for (slice, &host) in home.iter().enumerate() {
@@ -94,11 +94,11 @@ fn refill(home: &[u16], scores: &[Vec<u64>], weights: &[u64], slices: u32) -> Ve
     owners
 }
 
-/// Gives every slice that has no owner to a host with quota left, pairs of the highest score first;
-/// equal scores go by the host's place in the order of names, then by slice.
+/// Assigns every unowned slice to a host with remaining quota, taking (slice, host) pairs in descending order of score.
+/// Ties are broken by host name and then by slice.
 ///
-/// Scores are spread evenly. So a band of the highest ones has about four pairs for each slice: most slices find their owner
-/// there, and the pairs below are never sorted.
+/// Scores are uniformly distributed, so the pairs are processed in score bands of about four pairs per slice. Most
+/// slices get an owner in the top band, and the pairs below it never need sorting.
 fn deal(owners: &mut [u16], scores: &[Vec<u64>], mut quotas: Vec<u64>) {
     let mut free: Vec<usize> = (0..owners.len()).collect();
     let mut pairs: Vec<(u64, u16, u32)> = Vec::new();
@@ -127,10 +127,10 @@ fn deal(owners: &mut [u16], scores: &[Vec<u64>], mut quotas: Vec<u64>) {
     }
 }
 
-/// Number of slices of each host: its exact share rounded down, or up while slices are left.
+/// Returns each host's quota of slices: its exact share rounded down, or rounded up while there are slices left over.
 ///
-/// Rounded up first: hosts that hold more than the rounded-down share at home (`held`), so that nothing
-/// moves for the sake of rounding; then by the larger remainder; then by the order of names.
+/// Hosts whose home slices (`held`) exceed their rounded-down share are rounded up first, so that rounding moves no
+/// slices. The rest are ordered by largest remainder and then by name.
 fn quotas(weights: &[u64], held: &[u64], slices: u32) -> Vec<u64> {
     let total: u64 = weights.iter().sum();
     if total == 0 {
@@ -151,12 +151,12 @@ fn quotas(weights: &[u64], held: &[u64], slices: u32) -> Vec<u64> {
     quotas
 }
 
-/// The scores of one host, by slice: a BLAKE3 stream cut into little-endian 64-bit numbers.
+/// Returns a host's score for each slice, by splitting a BLAKE3 stream into little-endian 64-bit integers.
 fn scores(cluster: &str, service: &str, host: &str, slices: u32) -> Vec<u64> {
     let mut hasher = blake3::Hasher::new();
     hasher.update(CONTEXT);
     for name in [cluster, service, host] {
-        // Names are at most 63 bytes (see the definition), so one byte of length is enough.
+        // The config limits names to 63 bytes, so a one-byte length is enough.
         hasher.update(&[name.len() as u8]);
         hasher.update(name.as_bytes());
     }

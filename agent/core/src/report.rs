@@ -1,7 +1,7 @@
-//! A host's report about itself to the others, in one piece.
+//! The report in which a host describes its state to its peers.
 //!
-//! View and claims travel together, so that no host sees the new view beside the old claims. A report is
-//! self-contained: the newest one replaces all earlier ones, and losing any of them costs only time.
+//! The view and the claims are sent together, so that no host sees a new view with old claims. Each report is
+//! self-contained and replaces all earlier ones, so losing a report only causes a delay.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -20,117 +20,121 @@ use crate::view::{DefinitionId, ViewId};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum HostState {
-    /// Listens, accepts nothing yet.
+    /// The host is listening and accepts no traffic yet.
     #[default]
     Joining,
-    /// Owns its share of the slices.
+    /// The host owns its share of the slices.
     Serving,
-    /// Stays, but its operator has drained all services: it keeps its present connections.
+    /// The operator has drained all services. The host remains a member and keeps its established connections.
     Draining,
-    /// Hands its share over in order to leave.
+    /// The host is handing over its slices in order to leave.
     Leaving,
-    /// Has left in order: claims nothing in this incarnation any more.
+    /// The host has left gracefully and will claim no more slices in this incarnation.
     Left,
 }
 
-/// A host's part in serving, readable by hosts of other versions of the protocol.
+/// A host's serving role, which hosts with other protocol versions can also decode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Part {
-    /// Does not serve, and will not until something changes on the host.
+    /// The host is not serving, and will not serve until its state changes.
     None,
-    /// About to serve.
+    /// The host is about to serve.
     Candidate,
-    /// May accept new flows.
+    /// The host may be accepting new flows.
     Serves,
 }
 
-/// Orders the reports of one host: a later incarnation beats an earlier one, then the later report wins.
+/// Orders the reports of one host, first by incarnation and then by sequence number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Stamp {
-    /// Incarnation of the host; grows with every start, even if the clock does not.
+    /// The host's incarnation. It increases with every start, even if the clock has not advanced.
     pub incarnation: u64,
-    /// Counts the reports of this incarnation.
+    /// Sequence number of the report within this incarnation.
     pub seq: u64,
 }
 
-/// Greatest number of an incarnation. No clock gives a greater one, and additions to it must not overflow.
+/// The maximum incarnation number. No clock produces a larger value, and it leaves room to add to it without overflow.
 pub const INCARNATION_MAX: u64 = (1 << 62) - 1;
 
 impl Stamp {
-    /// Whether the incarnation is within [`INCARNATION_MAX`].
+    /// Returns whether the incarnation does not exceed [`INCARNATION_MAX`].
     pub fn is_possible(self) -> bool {
         self.incarnation <= INCARNATION_MAX
     }
 }
 
-/// Slices that a kernel may accept right now, by service. A superset of the kernel's state while a change is on
-/// its way there, never a subset.
+/// The slices that a kernel may currently be accepting, keyed by service. While a change is in progress, this is a
+/// superset of the kernel's state and never a subset.
 pub type Claims = BTreeMap<String, SliceSet>;
 
-/// The slices of one service; empty if `claims` has none.
+/// Returns the slices of one service, or an empty set if `claims` has none.
 pub(crate) fn of<'a>(claims: &'a Claims, service: &str) -> &'a SliceSet {
     static NONE: SliceSet = SliceSet::new();
     claims.get(service).unwrap_or(&NONE)
 }
 
-/// Adds more slices, by service.
+/// Merges `more` into `claims`, service by service.
 pub(crate) fn add(claims: &mut Claims, more: &Claims) {
     more.iter().for_each(|(service, slices)| claims.entry(service.clone()).or_default().add(slices));
 }
 
-/// The longest reason that a report gives for a failed health check, in bytes.
+/// Maximum length in bytes of a health check failure reason in a report.
 pub const WHY_MAX: usize = 64;
 
-/// A host's report about itself.
+/// The state that a host publishes to its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// The host's name.
     pub host: String,
-    /// Number of the report.
+    /// The report's incarnation and sequence number.
     pub stamp: Stamp,
-    /// The definition that the host runs by.
+    /// The config that the host is running with.
     pub definition: DefinitionId,
-    /// The MAC address of its service device: the destination of packets that other hosts relay to it.
+    /// The MAC address of the host's service interface, to which other hosts relay packets.
     pub mac: [u8; 6],
     /// Phase of the host.
     pub state: HostState,
-    /// Its weight, 0..=100.
+    /// The host's weight, in the range 0..=100.
     pub weight: u8,
-    /// Whether it has received no frame of another host in this incarnation, or none for too long and ends this
-    /// incarnation: it acquires no more slices. A host that joins begins to listen with the first frame.
+    /// Whether the host is isolated and acquires no more slices.
+    ///
+    /// Either it has received no frame from another host in this incarnation, or it has received none for too long and
+    /// is ending the incarnation. A joining host starts listening on the first frame.
     pub deaf: bool,
-    /// Whether it joins and only has to listen before it serves.
+    /// Whether the host is joining and only has to finish listening before it serves, or may soon take over without a
+    /// majority.
     pub candidate: bool,
-    /// The host's view; none before its first, and none while it hears a host that may hold slices and is not in that view.
+    /// The host's view. This is `None` before its first view, and while it hears from a host outside the view that may
+    /// hold slices.
     pub view: Option<ViewId>,
-    /// The services that its operator has drained.
+    /// The services that the operator has drained on the host.
     pub drained: BTreeSet<String>,
-    /// The services whose health check fails, each with the reason in at most [`WHY_MAX`] bytes.
+    /// The services whose health check is failing, each with a reason of at most [`WHY_MAX`] bytes.
     pub ill: BTreeMap<String, String>,
-    /// The services of `mode: single` without `preempt` that it holds.
+    /// The `mode: single` services without `preempt` that the host holds.
     pub holds: BTreeSet<String>,
-    /// Whether clients reach other hosts but not this one: it gives its slices up.
+    /// Whether client traffic reaches other hosts but not this one, in which case it releases its slices.
     pub blind: bool,
-    /// Delivery probes that arrive on the host.
+    /// The delivery probes that reach the host.
     pub sight: Sight,
-    /// The definition that the host changes to once all hosts have it.
+    /// The config that the host will switch to once all hosts have it.
     pub staged: Option<DefinitionId>,
-    /// Slices that its kernel may accept.
+    /// Slices that the host's kernel may be accepting.
     pub claims: Claims,
-    /// Slices that its kernel may relay, by the host that receives them.
+    /// Slices that the host's kernel may be relaying, keyed by the receiving host.
     pub relayed: BTreeMap<String, Claims>,
-    /// Slices that its kernel certainly accepts if they are relayed to it, and not otherwise.
+    /// Slices that the host's kernel is known to accept when they are relayed to it, but not otherwise.
     pub ready: Claims,
-    /// Slices that it does not accept, but whose connections may live there.
+    /// Slices that the host does not accept but in which it may still have connections.
     pub moving: Claims,
-    /// Connections that it has found in the `moving` slices.
+    /// The connections that the host has found in the `moving` slices.
     pub left: Left,
-    /// The newest report that it has heard of each host: proof of its knowledge when it sent this report.
+    /// The latest report received from each host. This proves what the sender knew when it sent this report.
     pub heard: BTreeMap<String, Stamp>,
 }
 
 impl Report {
-    /// The host's part in serving.
+    /// Returns the host's serving role.
     pub fn part(&self) -> Part {
         let holds = || !self.relayed.is_empty() || self.claims.values().any(|slices| !slices.is_empty());
         match self.state {
@@ -141,34 +145,34 @@ impl Report {
         }
     }
 
-    /// A report with a host, its definition and its phase only.
+    /// Creates a minimal report that contains only a host, its config and its phase.
     pub fn plain(host: String, stamp: Stamp, definition: DefinitionId, state: HostState) -> Self {
         Report { host, stamp, definition, state, weight: 1, ..Report::default() }
     }
 }
 
-/// The protocol of the release that added nothing to its reports.
+/// The protocol version of the release whose reports had no additional fields.
 const PLAIN: u8 = 7;
 
-/// The protocol that this program speaks.
+/// The protocol version that this binary implements.
 pub const SPEAKS: u8 = 9;
 
-/// Facts that a host adds to its reports, unknown to hosts of protocol 7. A rule that rests on one of them holds only towards
-/// hosts that speak 8 ([`crate::node::Node::speaks`]).
+/// Additional report fields that hosts with protocol version 7 do not know. A rule that depends on one of them only
+/// applies to peers that support version 8 ([`crate::node::Node::speaks`]).
 ///
-/// Recordings store this type, so it cannot grow. Later facts are in [`Extras`].
+/// This type is stored in recordings, so it cannot be extended. Newer fields are in [`Extras`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct More {
-    /// The latest protocol that the host speaks.
+    /// The latest protocol version that the host supports.
     pub speaks: u8,
-    /// A short digest of each key of the definition by which it runs.
+    /// A short digest of each key in the host's active config.
     pub keys: Vec<u32>,
-    /// The host's findings on the service wire.
+    /// The host's probe results for the service network.
     pub findings: Findings,
 }
 
 impl More {
-    /// Facts of a host of protocol 7, which sends none.
+    /// Returns the values assumed for a host with protocol version 7, which sends no additional fields.
     pub const fn nothing() -> Self {
         More { speaks: PLAIN, keys: Vec::new(), findings: Findings::nothing() }
     }
@@ -180,46 +184,48 @@ impl Default for More {
     }
 }
 
-/// Facts that hosts of protocol 9 send after [`More`]. Earlier hosts ignore them, and send none.
+/// Fields that hosts with protocol version 9 send after [`More`]. Older hosts ignore them and do not send them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extras {
-    /// The generation of the config in force, if it is known.
+    /// The generation of the active config, if known.
     pub generation: Option<Generation>,
-    /// Whether neither its peers nor its router reply to the host in time.
+    /// Whether the host gets no timely replies from either its peers or its router.
     pub self_check_failed: bool,
 }
 
-/// A report as its receiver keeps it. Most reports of a host are equal except for their numbers: then only the numbers here
-/// are new, and `report` is shared with the one before.
+/// A report as stored by its receiver.
+///
+/// Most reports from a host differ only in their stamps. In that case only the stamps here are new, and `report` is
+/// shared with the previous one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heard {
-    /// Contents of the report. Its numbers may be those of an earlier report.
+    /// The contents of the report. Its stamps may be those of an earlier report.
     pub report: Arc<Report>,
-    /// Number of the report.
+    /// The report's incarnation and sequence number.
     pub stamp: Stamp,
-    /// The newest report of the receiver that the sender has heard; none if it never heard one.
+    /// The receiver's latest report that the sender has seen, or `None` if it has seen none.
     pub acknowledged: Option<Stamp>,
 }
 
 impl Heard {
-    /// The report as `receiver` keeps it.
+    /// Converts a report into the form in which `receiver` stores it.
     pub fn by(receiver: &str, report: Arc<Report>) -> Self {
         let acknowledged = report.heard.get(receiver).copied();
         Heard { stamp: report.stamp, acknowledged, report }
     }
 }
 
-/// Connections that remain on the former owner of moved slices.
+/// Connections that remain on the previous owner of moved slices.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Left {
     /// Number of connections.
     pub connections: u32,
-    /// The age of the oldest in seconds; 0 if it is not known.
+    /// Age of the oldest connection in seconds, or 0 if unknown.
     pub oldest_s: u32,
 }
 
 impl HostState {
-    /// Whether the host owns the slices that its view gives it.
+    /// Returns whether the host owns the slices that its view assigns to it.
     pub fn serves(self) -> bool {
         matches!(self, HostState::Serving | HostState::Draining)
     }

@@ -1,70 +1,70 @@
-//! A service of the definition, and the reasons why a host may not serve it.
+//! A configured service, and the reasons why a host may be ineligible to serve it.
 
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-/// How the hosts of a service share it.
+/// How a service is distributed across its hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mode {
     /// Every host that serves the service owns slices in proportion to its weight.
     #[default]
     Shared,
-    /// One host owns all slices: the most preferred one that can serve the service.
+    /// The most preferred host that can serve the service owns all slices.
     Single {
-        /// Whether a more preferred host that returns takes the service over from the one that holds it.
+        /// Whether a more preferred host takes the service back from the current holder when it returns.
         preempt: bool,
     },
     /// No host owns a slice.
     Off,
-    /// Shared like the service of this name: a client has the same host for both.
+    /// Distributed in the same way as the named service, so that a client reaches the same host for both.
     Follows(String),
 }
 
-/// A service of the definition.
+/// A configured service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
     /// Name of the service.
     pub name: String,
-    /// The hosts that may serve it, most preferred first, each with its weight for this service; `None` is the host's own
-    /// weight. Empty: every configured host, in the order of the names.
+    /// The hosts that may serve the service, most preferred first, each with its weight for this service. A weight of
+    /// `None` means the host's own weight. An empty list means all configured hosts, ordered by name.
     pub hosts: Vec<(String, Option<u8>)>,
-    /// How the hosts share it.
+    /// How the service is distributed across its hosts.
     pub mode: Mode,
-    /// Whether unhealthy hosts serve it while no host is healthy.
+    /// Whether unhealthy hosts serve the service when no host is healthy.
     pub ill_serve: bool,
 }
 
 impl Service {
-    /// A service that every host shares.
+    /// Creates a service that is shared by all hosts.
     pub fn shared(name: impl Into<String>) -> Self {
         Service { name: name.into(), ill_serve: true, ..Service::default() }
     }
 }
 
-/// Why a host owns no slice of a service: the first reason that applies, in this order.
+/// The reason why a host owns no slices of a service. If several apply, the first in this order is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ineligible {
-    /// The service is switched off (`mode: off`).
+    /// The service is disabled (`mode: off`).
     Off,
-    /// The definition does not name the host for this service.
+    /// The config does not list the host for this service.
     NotListed,
-    /// The host is not in the view: it is dead, or runs by another definition.
+    /// The host is not in the view, because it is down or is running with a different config.
     Absent,
-    /// The host joins or leaves.
+    /// The host is joining or leaving.
     NotServing,
     /// The operator has drained the service on the host.
     Drained,
     /// The host's weight is 0.
     NoWeight,
-    /// Clients reach another host, but not this one.
+    /// Client traffic reaches another host but not this one.
     Blind,
-    /// The health check fails there.
+    /// The service's health check is failing on the host.
     Ill,
     /// The host could serve, but another one holds the service (`mode: single`).
     Standby,
-    /// The host could serve, but a service that shares its hosts with this one is unhealthy or drained there.
+    /// The host could serve, but a linked service that runs on the same hosts is unhealthy or drained on it.
     Companion,
 }

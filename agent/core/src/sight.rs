@@ -1,4 +1,4 @@
-//! Delivery probes that arrive on a host: frames that the hosts send as clients would, to the shared addresses.
+//! Tracks which delivery probes reach a host. These are frames that the hosts send to the VIPs the way a client would.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -29,7 +29,7 @@ impl IpVersion {
 }
 
 impl<T> PerVersion<T> {
-    /// The value of one version.
+    /// Returns the value for the given IP version.
     pub fn of(&self, version: IpVersion) -> &T {
         match version {
             IpVersion::V4 => &self.v4,
@@ -37,7 +37,7 @@ impl<T> PerVersion<T> {
         }
     }
 
-    /// The value of one version, mutable.
+    /// Returns a mutable reference to the value for the given IP version.
     pub fn of_mut(&mut self, version: IpVersion) -> &mut T {
         match version {
             IpVersion::V4 => &mut self.v4,
@@ -46,34 +46,35 @@ impl<T> PerVersion<T> {
     }
 }
 
-/// Probes that arrive on a host, and the state of their path.
+/// Which probes reach a host, and the state of the path that they take.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sight {
-    /// The hosts whose probes do not arrive: true for the IP version that is missing.
+    /// The hosts whose probes do not arrive. The flag is true for each IP version whose probes are missing.
     pub unseen: BTreeMap<String, PerVersion<bool>>,
-    /// Traffic for the cluster MAC, examined where a host's probes do not arrive.
+    /// The traffic observed for the cluster MAC. It is only examined when some host's probes do not arrive.
     pub arrival: Arrival,
 }
 
 impl Sight {
-    /// Whether the probes of this host arrive.
+    /// Returns whether probes from `host` arrive for the given IP version.
     pub fn sees(&self, host: &str, version: IpVersion) -> bool {
         self.unseen.get(host).is_none_or(|unseen| !unseen.of(version))
     }
 }
 
-/// Traffic that arrives for the cluster MAC.
+/// The kind of traffic that arrives for the cluster MAC.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Arrival {
-    /// Not examined.
+    /// The traffic was not examined.
     #[default]
     Unknown,
-    /// The service device receives none.
+    /// The service interface receives no such traffic.
     Nothing,
-    /// Frames of clients arrive.
+    /// Client frames arrive.
     Clients,
-    /// Probes arrive, and this host drops them before its firewall's input rules see them.
+    /// Probes arrive, but this host drops them before they reach the firewall's input rules.
     Dropped,
-    /// The firewall's input rules drop the probes. The rule may match the probes' port only, and let clients in.
+    /// The firewall's input rules drop the probes. The rule may match only the probe port and still let clients
+    /// through.
     Filtered,
 }

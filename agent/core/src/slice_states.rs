@@ -1,19 +1,19 @@
-//! The kernel's treatment of each slice. While slices move there are more states than "ours" and "another's".
+//! Describes how the kernel treats each slice. While slices move, there are more states than just owned and not owned.
 //!
-//! A planned move of a slice from host A to host B. No packet is lost and none is served twice:
+//! The table shows a planned move of a slice from host A to host B, in which no packet is lost or served twice:
 //!
-//! | step | A's kernel | B's kernel | learned from |
+//! | Step | A's kernel | B's kernel | Triggered by |
 //! |---|---|---|---|
 //! | 0 | accepts | drops | – |
-//! | 1 | accepts | *incoming*: packets to its own MAC, and connections that it knows | agreement on the view |
-//! | 2 | *relaying*: its own connections; all other packets go to B's MAC | incoming | B's `ready` |
-//! | 3 | relaying | *taking*: accepts, and drops second copies of packets | A's claims |
-//! | 4 | *moving*: its own connections | taking | B no longer `ready` |
-//! | 5 | moving, until no connection is left | *shared*: accepts, silent to connections it does not know | A's `relayed` |
+//! | 1 | accepts | *incoming*: accepts packets sent to its own MAC, and known connections | agreement on the view |
+//! | 2 | *relaying*: accepts its own connections, forwards the rest to B's MAC | incoming | B's `ready` |
+//! | 3 | relaying | *taking*: accepts, and drops duplicate packets | A's claims |
+//! | 4 | *moving*: accepts its own connections | taking | B no longer `ready` |
+//! | 5 | moving, until no connection is left | *shared*: accepts, silently drops unknown connections | A's `relayed` |
 //! | 6 | drops | accepts, and resets connections that no host knows | A's `moving` |
 //!
-//! At each instant exactly one host decides about a flooded packet: A up to step 2, B from step 3 on. During step 2,
-//! A decides that B serves it.
+//! At any moment, exactly one host decides what happens to a flooded packet: A up to step 2, and B from step 3 onwards.
+//! During step 2, A's decision is to let B serve the packet.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -24,53 +24,55 @@ use serde::{Deserialize, Serialize};
 use crate::report::{Claims, add};
 use crate::slices::SliceSet;
 
-/// The kernel's treatment of one service's slices. Slices in none of the sets are dropped.
+/// How the kernel treats the slices of one service. Packets for slices that are in none of the sets are dropped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSlices {
-    /// New flows are accepted.
+    /// Slices in which new flows are accepted.
     pub accepted: SliceSet,
-    /// The part of `accepted` whose connections may live on another host if they are not known here.
+    /// The subset of `accepted` in which an unknown connection may belong to another host.
     pub shared: SliceSet,
-    /// The part of `shared` for which other hosts have listed their connections: all others are reset.
+    /// The subset of `shared` for which other hosts have listed their connections. All other unknown connections are
+    /// reset.
     pub heir: SliceSet,
-    /// The hosts whose lists these are, and the slices that each has listed.
+    /// The hosts that provided those lists, and the slices that each one listed.
     pub listed: BTreeMap<String, SliceSet>,
-    /// The part of `accepted` that the former owner still relays to this host.
+    /// The subset of `accepted` that the previous owner is still relaying to this host.
     pub taking: SliceSet,
-    /// By new owner: packets that may begin a flow are relayed to that host; connections that live here are accepted.
+    /// Slices being relayed, keyed by their new owner. Packets that may start a flow are relayed to that host, and
+    /// local connections are accepted.
     pub relaying: BTreeMap<String, SliceSet>,
-    /// Packets that another host relays are accepted, and connections that live here.
+    /// Slices in which local connections and packets relayed by another host are accepted.
     pub incoming: SliceSet,
-    /// Only connections that live here are accepted.
+    /// Slices in which only local connections are accepted.
     pub moving: SliceSet,
 }
 
-/// The states of all slices, by service.
+/// The states of all slices, keyed by service.
 pub type SliceStates = BTreeMap<String, ServiceSlices>;
 
-/// The kernel's treatment of one slice.
+/// How the kernel treats one slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SliceState<'a> {
-    /// Dropped.
+    /// Packets are dropped.
     Foreign,
-    /// Accepted.
+    /// Packets are accepted.
     Own,
-    /// Accepted; packets of connections that are not known here get no answer.
+    /// Packets are accepted, but those of unknown connections are silently dropped.
     Shared,
-    /// Accepted; packets of connections that are known to live elsewhere get no answer.
+    /// Packets are accepted, but those of connections known to belong to another host are silently dropped.
     Heir,
-    /// As `Shared`, and a packet's second copy is dropped.
+    /// Like `Shared`, but duplicate packets are also dropped.
     Taking,
-    /// Only connections that live here are accepted.
+    /// Only local connections are accepted.
     Moving,
-    /// As `Moving`, and all other packets are relayed to this host.
+    /// Like `Moving`, but all other packets are relayed to the given host.
     Relaying(&'a str),
-    /// As `Moving`, and packets that another host relays are accepted.
+    /// Like `Moving`, but packets relayed by another host are also accepted.
     Incoming,
 }
 
 impl ServiceSlices {
-    /// The treatment of `slice`.
+    /// Returns the state of `slice`.
     pub fn state(&self, slice: u32) -> SliceState<'_> {
         if self.accepted.contains(slice) {
             return match () {
@@ -90,17 +92,18 @@ impl ServiceSlices {
         }
     }
 
-    /// All slices that are relayed, to any host.
+    /// Returns all slices that are being relayed to any host.
     pub fn all_relaying(&self) -> SliceSet {
         self.relaying.values().fold(SliceSet::new(), |all, slices| all.or(slices))
     }
 
-    /// Slices whose connections may live here although the kernel takes no new flows of them by itself.
+    /// Returns the slices that may have local connections even though the kernel does not accept new flows in them
+    /// directly.
     pub fn connections(&self) -> SliceSet {
         self.moving.or(&self.all_relaying()).or(&self.incoming).minus(&self.accepted)
     }
 
-    /// An upper bound while it is unknown which of both states the kernel has.
+    /// Returns the union of two states, which is an upper bound while it is unknown which of them the kernel has.
     pub fn or(&self, other: &ServiceSlices) -> ServiceSlices {
         ServiceSlices {
             accepted: self.accepted.or(&other.accepted),
@@ -115,12 +118,15 @@ impl ServiceSlices {
     }
 }
 
-/// Passes traffic on to the services that take it over by another definition. The hosts cannot agree until all have that
-/// definition; until then each must accept the same packets as before, and no connection may be lost.
+/// Transfers slice states to the services that take over their traffic under a new config.
 ///
-/// A new service whose traffic one other service had begins as a copy of that one, on every host. Any other begins with its
-/// connections and those of the others, and accepts nothing until it is agreed: a host that has not changed yet still judges
-/// some of its traffic by other slices. Where connections are not `followed`, it begins with nothing.
+/// The hosts cannot agree until all of them have the new config. Until then, each host must accept the same packets as
+/// before, and no connection may be lost.
+///
+/// A new service whose traffic comes from exactly one other service starts as a copy of that service on every host. Any
+/// other service starts with only its own connections and those of its sources. It accepts nothing new until the hosts
+/// agree, because a host that has not switched yet still classifies some of its traffic using other slices. A service
+/// whose connections are not tracked (`followed`) starts empty.
 pub fn inherit(
     states: &mut SliceStates,
     sources: &BTreeMap<String, BTreeSet<String>>,
@@ -131,7 +137,7 @@ pub fn inherit(
         let former = before.get(service);
         let others: Vec<&ServiceSlices> = from.iter().filter_map(|other| before.get(other)).collect();
         let next = match (former, &others[..]) {
-            // The lists were made for the other service.
+            // The connection lists were built for the other service.
             (None, [one]) => {
                 ServiceSlices { heir: SliceSet::new(), listed: BTreeMap::new(), ..(*one).clone() }
             }
@@ -148,14 +154,14 @@ pub fn inherit(
     }
 }
 
-/// The union, by host.
+/// Returns the per-host union of two maps of slice sets.
 fn both(one: &Claims, other: &Claims) -> Claims {
     let mut both = one.clone();
     add(&mut both, other);
     both
 }
 
-/// One of the sets of each service.
+/// Extracts one slice set from the state of each service.
 pub fn pick(states: &SliceStates, set: impl Fn(&ServiceSlices) -> SliceSet) -> Claims {
     states.iter().map(|(service, held)| (service.clone(), set(held))).collect()
 }
@@ -169,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slice_has_one_state_the_strongest() {
+    fn slice_state_follows_precedence() {
         let held = ServiceSlices {
             accepted: set(&[1, 2, 3, 7]),
             shared: set(&[2, 3, 7]),
@@ -187,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_service_begins_as_a_copy_and_one_that_grows_with_connections_alone() {
+    fn new_service_copies_source_and_merged_service_keeps_only_connections() {
         let held = |accepted: &[u32], moving: &[u32]| ServiceSlices {
             accepted: set(accepted),
             shared: set(accepted),

@@ -1,31 +1,33 @@
-//! A set of slices, as a bitmap.
+//! A set of slices, stored as a bitmap.
 
 use alloc::vec;
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-/// A set of slice numbers. Compact: 4,096 slices are 512 bytes; serialised as the bitmap, or as the gaps
-/// between its members where that is shorter, such as 130 bytes for 128 of 4,096.
+/// A compact set of slice numbers, in which 4,096 slices take 512 bytes.
+///
+/// It is serialised as the bitmap or as the gaps between its members, whichever is shorter. For example, 128 out of
+/// 4,096 slices take 130 bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "Vec<u8>", try_from = "Vec<u8>")]
 pub struct SliceSet {
-    /// Bit `s % 8` of byte `s / 8`; no zero bytes at the end, so that equal sets are equal values.
+    /// Slice `s` is bit `s % 8` of byte `s / 8`. Trailing zero bytes are trimmed so that equal sets compare equal.
     bits: Vec<u8>,
 }
 
 impl SliceSet {
-    /// The empty set.
+    /// Creates an empty set.
     pub const fn new() -> Self {
         SliceSet { bits: Vec::new() }
     }
 
-    /// Whether `slice` is in the set.
+    /// Returns whether `slice` is in the set.
     pub fn contains(&self, slice: u32) -> bool {
         self.bits.get(slice as usize / 8).is_some_and(|byte| byte & (1 << (slice % 8)) != 0)
     }
 
-    /// Adds `slice`; returns whether it was new.
+    /// Adds `slice` and returns whether it was newly inserted.
     pub fn insert(&mut self, slice: u32) -> bool {
         let byte = slice as usize / 8;
         if self.bits.len() <= byte {
@@ -42,24 +44,24 @@ impl SliceSet {
         self.bits.iter_mut().zip(&other.bits).for_each(|(a, b)| *a |= b);
     }
 
-    /// Number of slices in the set.
+    /// Returns the number of slices in the set.
     pub fn len(&self) -> u32 {
         self.bits.iter().map(|b| b.count_ones()).sum()
     }
 
-    /// Whether no slice is in the set.
+    /// Returns whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.bits.iter().all(|&b| b == 0)
     }
 
-    /// The slices in ascending order.
+    /// Iterates over the slices in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
         self.bits.iter().enumerate().flat_map(|(i, &byte)| {
             (0..8u32).filter(move |bit| byte & (1 << bit) != 0).map(move |bit| i as u32 * 8 + bit)
         })
     }
 
-    /// The slices of this set that are not in `other`.
+    /// Returns the slices that are in this set but not in `other`.
     pub fn minus(&self, other: &SliceSet) -> SliceSet {
         let mut set = self.clone();
         set.bits.iter_mut().zip(&other.bits).for_each(|(a, b)| *a &= !b);
@@ -67,14 +69,14 @@ impl SliceSet {
         set
     }
 
-    /// The slices that are in both sets.
+    /// Returns the slices that are in both sets.
     pub fn and(&self, other: &SliceSet) -> SliceSet {
         let mut set = SliceSet { bits: self.bits.iter().zip(&other.bits).map(|(a, b)| a & b).collect() };
         set.trim();
         set
     }
 
-    /// The slices that are in either set.
+    /// Returns the slices that are in either set.
     pub fn or(&self, other: &SliceSet) -> SliceSet {
         let mut set = self.clone();
         set.add(other);
@@ -88,10 +90,10 @@ impl SliceSet {
     }
 }
 
-/// Encoding of a set, told by its first byte.
+/// The first byte of a serialised set identifies its encoding.
 const BITMAP: u8 = 0;
 const GAPS: u8 = 1;
-/// Maximum number of slices in a definition.
+/// Maximum number of slices that a config may specify.
 const SLICES_MAX: u32 = 4096;
 
 impl From<SliceSet> for Vec<u8> {
@@ -99,7 +101,8 @@ impl From<SliceSet> for Vec<u8> {
         let mut gaps = vec![GAPS];
         let mut next = 0;
         for slice in set.iter() {
-            // Seven bits a byte, the lowest first, the highest bit for "more" (as in protocol buffers).
+            // Encode as a varint, as in Protocol Buffers: seven bits per byte, least significant first, with the top
+            // bit marking continuation.
             let mut gap = slice - next;
             while gap >= 0x80 {
                 gaps.push(gap as u8 | 0x80);
@@ -167,7 +170,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn sets_are_written_in_the_shorter_form_and_rubbish_is_refused() {
+    fn uses_shorter_encoding_and_rejects_invalid_input() {
         let len = |set: SliceSet| Vec::from(set).len();
         assert_eq!(len(SliceSet::new()), 1);
         assert_eq!(len((0..4096).collect()), 513);
@@ -179,13 +182,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(a in proptest::collection::btree_set(0u32..4096, 0..600)) {
+        fn encoding_round_trips(a in proptest::collection::btree_set(0u32..4096, 0..600)) {
             let set: SliceSet = a.iter().copied().collect();
             prop_assert_eq!(SliceSet::try_from(Vec::from(set.clone())), Ok(set));
         }
 
         #[test]
-        fn behaves_like_a_tree_set(a in proptest::collection::btree_set(0u32..4096, 0..60),
+        fn matches_btree_set(a in proptest::collection::btree_set(0u32..4096, 0..60),
                                    b in proptest::collection::btree_set(0u32..4096, 0..60)) {
             let (sa, sb): (SliceSet, SliceSet) = (a.iter().copied().collect(), b.iter().copied().collect());
             let list = |s: &SliceSet| s.iter().collect::<BTreeSet<_>>();

@@ -1,24 +1,24 @@
-//! Instants and the durations of the protocol. The core never reads a clock; it is told the time.
+//! Timestamps and protocol timing. The core never reads a clock, so the caller passes in the current time.
 
 use core::ops::{Add, Sub};
 use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// An instant on one host's monotonic clock, in nanoseconds since an origin of the caller's choice.
+/// An instant on one host's monotonic clock, in nanoseconds since an origin chosen by the caller.
 ///
-/// The daemon uses `CLOCK_BOOTTIME`, which goes on through a suspend: a host that slept must notice.
-/// Instants of different hosts are not comparable and are never sent.
+/// The daemon uses `CLOCK_BOOTTIME`, which keeps running during suspend, so that a host notices that it was suspended.
+/// Instants from different hosts are not comparable and are never sent over the network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Time(pub u64);
 
 impl Time {
-    /// The instant `ms` milliseconds after the origin.
+    /// Returns the instant `ms` milliseconds after the origin.
     pub const fn from_millis(ms: u64) -> Self {
         Time(ms * 1_000_000)
     }
 
-    /// Time passed since `earlier`; zero if `earlier` is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
     pub fn since(self, earlier: Time) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -38,33 +38,35 @@ impl Sub<Duration> for Time {
     }
 }
 
-/// Durations of the protocol.
+/// Protocol timing parameters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
-    /// Time between two heartbeats of a host.
+    /// Interval between a host's heartbeats.
     pub heartbeat: Duration,
-    /// Time for which a kernel accepts flows after the last confirmed heartbeat of its agent.
+    /// How long a kernel keeps accepting flows after its agent's last acknowledged heartbeat.
     pub lease: Duration,
 }
 
 impl Timing {
-    /// Time beyond the lease that a peer waits before it counts a silent host as gone.
+    /// Returns how long a peer waits beyond the lease before it declares a silent host down.
     ///
-    /// 20 ms cover the granularity of the kernel's timers (a set element lives up to one jiffy too long,
-    /// 10 ms at HZ=100) and the reading of the clocks around them; a sixteenth of the lease covers two
-    /// clocks that run at rates up to 6 % apart, two orders beyond what NTP slews (500 ppm).
+    /// The fixed 20 ms covers the granularity of the kernel's timers and the clock reads around them. A set element can
+    /// outlive its timeout by one jiffy, which is 10 ms at HZ=100. One sixteenth of the lease covers clocks whose rates
+    /// differ by up to 6 %, two orders of magnitude more than NTP's maximum slew of 500 ppm.
     pub fn margin(&self) -> Duration {
         Duration::from_millis(20) + self.lease / 16
     }
 
-    /// Silence after which a host counts as gone: the lease and the margin.
+    /// Returns how long a host must be silent before it is declared down, which is the lease plus the margin.
     pub fn expiry(&self) -> Duration {
         self.lease + self.margin()
     }
 
-    /// Silence after which a peer counts as dead or out of reach: it does not bound our lease any more. A host that has heard
-    /// nothing at all for this time is deaf. Long enough to lose two messages in a row, with a lease of five heartbeats; short
-    /// enough that our lease, or the others', can still be renewed.
+    /// Returns how long a peer must be silent before it is presumed down or unreachable and stops limiting our lease. A
+    /// host that receives nothing at all for this long is isolated.
+    ///
+    /// This is long enough to tolerate two consecutive lost messages with a lease of five heartbeats, and short enough
+    /// that our lease, or those of our peers, can still be renewed.
     pub fn silence(&self) -> Duration {
         self.lease / 2
     }
@@ -75,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn margins_of_the_default_and_the_fast_timing() {
+    fn margin_and_expiry_for_default_and_fast_timing() {
         let ms = Duration::from_millis;
         let t = Timing { heartbeat: ms(100), lease: ms(800) };
         assert_eq!((t.margin(), t.expiry()), (ms(70), ms(870)));

@@ -1,4 +1,5 @@
-//! The view: the hosts that one host counts as alive, with all inputs of ownership, and the view's name.
+//! The view and its ID. A view is the set of hosts that one host considers alive, together with all inputs to the
+//! ownership calculation.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -9,43 +10,43 @@ use serde::{Deserialize, Serialize};
 
 use crate::service::Service;
 
-/// The part of the definition that all hosts of a cluster have in common.
+/// The part of the config that is shared by all hosts in a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
     /// The cluster's name.
     pub name: String,
-    /// Digest of everything in the definition that the hosts must have in common.
+    /// A digest of all config settings that must be identical on every host.
     pub definition: DefinitionId,
-    /// Number of slices of the client hash space.
+    /// Number of slices that the client hash space is divided into.
     pub slices: u32,
-    /// The configured hosts and their weights, 0..=100.
+    /// The configured hosts and their weights, in the range 0..=100.
     pub hosts: BTreeMap<String, u8>,
-    /// The services, each with an ownership table of its own.
+    /// The services, each of which has its own ownership table.
     pub services: Vec<Service>,
 }
 
 impl Cluster {
-    /// The names of the services.
+    /// Returns the names of the services.
     pub fn service_names(&self) -> impl Iterator<Item = &String> {
         self.services.iter().map(|service| &service.name)
     }
 
-    /// The service of that name.
+    /// Looks up a service by name.
     pub fn service(&self, name: &str) -> Option<&Service> {
         self.services.iter().find(|service| service.name == name)
     }
 }
 
-/// Identifier of a cluster definition: 16 bytes of BLAKE3.
+/// Identifies a cluster config by a 16-byte BLAKE3 digest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DefinitionId(pub [u8; 16]);
 
-/// Identifier of a view: 16 bytes of BLAKE3 over all inputs of ownership.
+/// Identifies a view by a 16-byte BLAKE3 digest of all inputs to the ownership calculation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ViewId(pub [u8; 16]);
 
 impl fmt::Display for ViewId {
-    /// The first four bytes in hex: enough for two people to compare on the phone.
+    /// Formats the first four bytes as hex, which is enough for operators to compare views by eye or over the phone.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0[..4].iter().try_for_each(|b| write!(f, "{b:02x}"))
     }
@@ -57,53 +58,56 @@ impl fmt::Debug for ViewId {
     }
 }
 
-/// Marker in [`Member::drained`] for a host that serves as long as no other does; no service has an empty name. Only views
-/// whose hosts all know that rule have it. So the view's name tells whether the rule holds, and stays the same for hosts that
-/// do not know the rule.
+/// Marker in [`Member::drained`] for a host that serves only as a last resort. It cannot collide with a service,
+/// because service names are never empty.
+///
+/// The marker appears only in views whose hosts all support this rule. The view ID therefore reflects whether the rule
+/// applies, and is unchanged for hosts that do not support it.
 const LAST: &str = "";
 
-/// A host of a view.
+/// A host in a view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// The host's incarnation.
     pub incarnation: u64,
-    /// Its weight, 0..=100.
+    /// The host's weight, in the range 0..=100.
     pub weight: u8,
-    /// Whether the host may own slices: false while it leaves.
+    /// Whether the host may own slices. This is false while it is leaving.
     pub eligible: bool,
-    /// The services that its operator has drained, and `LAST`.
+    /// The services that the operator has drained on the host, and possibly the `LAST` marker.
     pub drained: BTreeSet<String>,
-    /// The services whose health check fails there.
+    /// The services whose health check is failing on the host.
     pub ill: BTreeSet<String>,
-    /// The services of `mode: single` without `preempt` that it holds: it keeps all their slices.
+    /// The `mode: single` services without `preempt` that the host holds. It keeps all of their slices.
     pub holds: BTreeSet<String>,
-    /// Whether clients do not reach it.
+    /// Whether the host receives no client traffic.
     pub blind: bool,
 }
 
 impl Member {
-    /// Whether the host serves as long as no other does, though it leaves, is drained, or has no weight.
+    /// Returns whether the host serves when no other host does, even though it is leaving, drained or has weight 0.
     pub fn serves_last(&self) -> bool {
         self.drained.contains(LAST)
     }
 
-    /// Lets the host serve as long as no other does.
+    /// Allows the host to serve when no other host does.
     pub fn serve_last(&mut self) {
         self.drained.insert(LAST.into());
     }
 }
 
-/// The hosts from which one host computes ownership. Equal views have equal names and equal ownership everywhere.
+/// The set of hosts from which a host computes slice ownership. Equal views have the same ID and yield the same
+/// ownership on every host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct View {
-    /// The view's name.
+    /// The view's ID.
     pub id: ViewId,
-    /// Its hosts.
+    /// The hosts in the view.
     pub members: BTreeMap<String, Member>,
 }
 
 impl View {
-    /// The view of `members` in `cluster`.
+    /// Creates the view of `cluster` with the given members.
     pub fn new(cluster: &Cluster, members: BTreeMap<String, Member>) -> Self {
         let mut hasher = blake3::Hasher::new();
         hasher.update(b"onemac/view/4");

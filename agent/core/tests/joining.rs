@@ -1,4 +1,4 @@
-//! When a joining host may serve, and when a host gives way to another.
+//! Tests for when a joining host may serve and when a host yields to another.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use onemac_core::view::{Cluster, DefinitionId, ViewId};
 const DEFINITION: DefinitionId = DefinitionId([7; 16]);
 const HEARTBEAT: u64 = 100;
 
-/// Host b of a cluster of two, which starts now.
+/// Returns host b of a two-host cluster, started at `now`.
 fn host_b(now: Time) -> Node {
     let cluster = Cluster {
         name: "test".into(),
@@ -26,10 +26,10 @@ fn host_b(now: Time) -> Node {
     Node::new("b", cluster, timing, 1, now)
 }
 
-/// A deaf host does not acknowledge reports. So the other one does not count it, and goes on accepting when it does not hear
-/// it any more: a host that served by then would take over too early.
+/// An isolated host does not acknowledge reports, so its peer ignores it and keeps accepting traffic when it stops
+/// hearing from it. If the isolated host were serving by then, it would take over too early.
 #[test]
-fn a_report_that_comes_with_the_first_frame_is_no_answer() {
+fn report_before_first_frame_does_not_count_as_ack() {
     let now = Time::from_millis(10_000);
     let mut b = host_b(now);
     let change = std::iter::from_fn(|| b.poll_action())
@@ -45,7 +45,7 @@ fn a_report_that_comes_with_the_first_frame_is_no_answer() {
     };
     let first = says(&b, 1);
     b.handle(now, first);
-    // A coarse clock has not gone on.
+    // The clock is coarse and has not advanced.
     b.handle(now, Input::Frame);
     assert_eq!((b.state(), b.report().heard["a"].seq), (HostState::Joining, 0));
     let second = says(&b, 2);
@@ -53,7 +53,7 @@ fn a_report_that_comes_with_the_first_frame_is_no_answer() {
     assert_eq!((b.state(), b.report().heard["a"].seq), (HostState::Serving, 2));
 }
 
-/// Gives a host an input, and carries out its kernel changes at once.
+/// Passes an input to a host and applies its kernel changes immediately.
 fn feed(b: &mut Node, ms: u64, input: Input) {
     let now = Time::from_millis(ms);
     b.handle(now, input);
@@ -71,11 +71,14 @@ fn accepts(b: &Node) -> bool {
     b.own_claims().values().any(|slices| !slices.is_empty())
 }
 
-/// Both ways between a and b were cut, and each has listened for long enough. Then b hears a again, and a does not hear b. The
-/// first report of a comes from a candidate and counts for nothing yet; with the second one a serves. It is drained, so
-/// it claims nothing; but its operator may resume it at any time, and then it takes the slice at once.
+/// The link between a and b was down in both directions, and both have finished listening. Then b starts receiving from
+/// a again, but a still cannot receive from b.
+///
+/// In its first report a is only a candidate, which has no effect yet. In its second report it is serving. It is
+/// drained and claims nothing, but the operator may resume it at any time, and it would then take the slice
+/// immediately.
 #[test]
-fn a_host_gives_way_to_one_that_serves_without_having_heard_it() {
+fn yields_to_serving_peer_that_cannot_receive() {
     let mut b = host_b(Time::from_millis(10_000));
     let mut now = 10_000;
     while now < 13_000 {
@@ -98,9 +101,10 @@ fn a_host_gives_way_to_one_that_serves_without_having_heard_it() {
     assert!(!accepts(&b), "it goes on accepting, and a may begin to");
 }
 
-/// An agent hardly runs while it joins. The others' reports wait in its sockets, and it may read its clock before it reads them.
+/// The agent gets very little CPU time while joining. The peers' reports are queued in its sockets, and it may read its
+/// clock before reading them.
 #[test]
-fn a_host_that_has_slept_through_its_listening_does_not_serve_yet() {
+fn stall_does_not_count_towards_listening_period() {
     let mut b = host_b(Time::from_millis(10_000));
     for now in (10_000..13_000).step_by(700) {
         feed(&mut b, now, Input::Frame);
@@ -110,10 +114,11 @@ fn a_host_that_has_slept_through_its_listening_does_not_serve_yet() {
     }
 }
 
-/// One report of a reaches b as it starts, and none after it. The reports of b reach a only half a lease later, and then the
-/// kernel of a hangs: it goes on accepting until its lease has run out, whatever its agent asks of it.
+/// Host b receives one report from a at startup and none afterwards. The reports from b only reach a half a lease
+/// later, and then a's kernel hangs. It keeps accepting traffic until its lease expires, regardless of what its agent
+/// requests.
 #[test]
-fn a_host_that_was_heard_once_and_has_not_answered_is_waited_for() {
+fn waits_for_peer_seen_once_without_ack() {
     let (start, heartbeat, lease) = (10_000, HEARTBEAT, 800);
     let mut b = host_b(Time::from_millis(start));
     feed(&mut b, start, Input::Frame);

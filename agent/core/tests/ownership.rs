@@ -1,4 +1,4 @@
-//! The ownership table against the independent script's vectors, and its promises.
+//! Checks the ownership table against test vectors from an independent script, and checks its invariants.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ fn owners(table: &Table) -> Vec<&str> {
 }
 
 #[test]
-fn agrees_with_the_independent_script() {
+fn matches_reference_vectors() {
     let lines: Vec<&str> =
         include_str!("vectors/ownership.txt").lines().filter(|l| !l.starts_with('#')).collect();
     assert_eq!(lines.len(), 12);
@@ -75,7 +75,7 @@ proptest! {
     }
 
     #[test]
-    fn the_first_death_among_equals_moves_nothing_else_and_a_later_one_little(
+    fn host_failure_moves_few_unrelated_slices(
         hosts in 2usize..=32, dead in 0usize..32, before in 0usize..16, cluster in "[a-z]{1,8}",
     ) {
         let mut all: BTreeMap<String, Candidate> =

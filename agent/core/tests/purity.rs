@@ -1,13 +1,13 @@
-//! The core must have no clocks, sockets, files, threads, randomness, netlink or tokio.
+//! Checks that the core does not use clocks, sockets, files, threads, randomness, netlink or tokio.
 //!
-//! `no_std` keeps std out of the crate itself; the allow-list below keeps it from coming back through a
-//! dependency that wraps it.
+//! `no_std` keeps std out of the crate itself, and the allow-list below keeps it from being pulled in through a
+//! dependency.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 
 use std::collections::BTreeSet;
 use std::process::Command;
 
-/// All crates that the core may depend on, directly or through others, build-time helpers included.
+/// All crates that the core may depend on, directly or transitively, including build dependencies.
 const ALLOWED: &[&str] = &[
     "arrayref",
     "arrayvec",
@@ -30,7 +30,7 @@ const ALLOWED: &[&str] = &[
 ];
 
 #[test]
-fn the_core_stands_on_nothing_that_reaches_a_clock_or_a_socket() {
+fn core_has_no_io_dependencies() {
     let out = Command::new(env!("CARGO"))
         .args([
             "tree",
@@ -56,7 +56,7 @@ fn the_core_stands_on_nothing_that_reaches_a_clock_or_a_socket() {
 }
 
 #[test]
-fn the_core_is_no_std_and_asks_for_no_std_features() {
+fn core_is_no_std_without_std_features() {
     let lib = include_str!("../src/lib.rs");
     assert!(lib.contains("\n#![no_std]\n") && lib.contains("\n#![forbid(unsafe_code)]\n"));
     for (file, text) in sources() {

@@ -1,4 +1,4 @@
-//! Owners of a service's slices, by its mode, its list of hosts, and their health.
+//! Tests how slice ownership depends on a service's mode, its host list and the health of the hosts.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use onemac_core::view::{Cluster, DefinitionId, Member};
 
 const SLICES: u32 = 16;
 
-/// Hosts a, b and c, of weight 1 each, and the services that a test asks about.
+/// Returns a cluster of hosts a, b and c, each with weight 1. Tests supply the services.
 fn cluster() -> Cluster {
     Cluster {
         name: "test".into(),
@@ -18,7 +18,7 @@ fn cluster() -> Cluster {
     }
 }
 
-/// The members of a view, from each host's name and its properties as words.
+/// Builds the members of a view from host names and space-separated property keywords.
 fn members(hosts: &[(&str, &str)]) -> BTreeMap<String, Member> {
     let set = |is: bool| is.then(|| "s".to_string()).into_iter().collect();
     let member = |said: &str| {
@@ -43,7 +43,7 @@ fn members(hosts: &[(&str, &str)]) -> BTreeMap<String, Member> {
     hosts.iter().map(|(name, said)| ((*name).into(), member(said))).collect()
 }
 
-/// Number of slices of each host that owns any.
+/// Returns the slice count of each host that owns any slices.
 fn shares(service: &Service, hosts: &[(&str, &str)]) -> Vec<(String, u32)> {
     let table = service.table(&cluster(), &members(hosts));
     let count = |host: &str| table.slices_of(host).count() as u32;
@@ -65,7 +65,7 @@ fn single(preempt: bool) -> Service {
 }
 
 #[test]
-fn a_host_on_which_it_is_ill_owns_nothing_and_the_others_all() {
+fn unhealthy_host_owns_no_slices() {
     let s = Service::shared("s");
     assert_eq!(shares(&s, &[("a", "ill"), ("b", ""), ("c", "")]), [("b".into(), 8), ("c".into(), 8)]);
     assert_eq!(why(&s, &[("a", "ill"), ("b", ""), ("c", "")], "a"), Some(Ineligible::Ill));
@@ -75,7 +75,7 @@ fn a_host_on_which_it_is_ill_owns_nothing_and_the_others_all() {
 }
 
 #[test]
-fn where_it_is_well_nowhere_all_serve_or_none_does() {
+fn all_or_no_hosts_serve_when_all_are_unhealthy() {
     let everywhere = [("a", "ill"), ("b", "ill"), ("c", "ill drained")];
     let serve = Service::shared("s");
     assert_eq!(shares(&serve, &everywhere), [("a".into(), 8), ("b".into(), 8)]);
@@ -87,20 +87,20 @@ fn where_it_is_well_nowhere_all_serve_or_none_does() {
 }
 
 #[test]
-fn only_the_hosts_of_its_list_own_slices_and_by_the_weights_there() {
+fn service_host_list_sets_owners_and_weights() {
     let s = Service { hosts: vec![("b".into(), Some(3)), ("a".into(), None)], ..Service::shared("s") };
     let healthy = [("a", ""), ("b", ""), ("c", "")];
     assert_eq!(shares(&s, &healthy), [("a".into(), 4), ("b".into(), 12)]);
     assert_eq!(why(&s, &healthy, "c"), Some(Ineligible::NotListed));
     assert_eq!(shares(&s, &[("a", ""), ("c", "")]), all("a"));
     assert_eq!(why(&s, &[("a", ""), ("c", "")], "b"), Some(Ineligible::Absent));
-    // A host of weight 0 serves nothing, whatever the list says.
+    // A host with weight 0 serves nothing, regardless of its weight in the list.
     assert_eq!(shares(&s, &[("a", ""), ("b", "weightless")]), all("a"));
     assert_eq!(why(&s, &[("a", ""), ("b", "weightless")], "b"), Some(Ineligible::NoWeight));
 }
 
 #[test]
-fn one_host_at_a_time_is_the_most_preferred_that_can() {
+fn single_mode_picks_most_preferred_eligible_host() {
     for preempt in [false, true] {
         let s = single(preempt);
         assert_eq!(shares(&s, &[("a", ""), ("b", ""), ("c", "")]), all("c"));
@@ -112,40 +112,40 @@ fn one_host_at_a_time_is_the_most_preferred_that_can() {
 }
 
 #[test]
-fn who_holds_it_goes_on_unless_a_more_preferred_host_may_preempt() {
+fn holder_keeps_service_unless_preempted() {
     let hosts = [("a", "holds"), ("b", ""), ("c", "")];
     assert_eq!(shares(&single(false), &hosts), all("a"));
     assert_eq!(shares(&single(true), &hosts), all("c"));
-    // Two holders that could not hear each other: the more preferred one goes on.
+    // If a partition produced two holders, the more preferred one keeps the service.
     assert_eq!(shares(&single(false), &[("a", "holds"), ("b", "holds"), ("c", "")]), all("a"));
-    // An unhealthy holder goes on only if no host is healthy.
+    // An unhealthy holder keeps the service only if no host is healthy.
     assert_eq!(shares(&single(false), &[("a", "holds ill"), ("b", ""), ("c", "ill")]), all("b"));
     assert_eq!(shares(&single(false), &[("a", "holds ill"), ("b", "ill"), ("c", "ill")]), all("a"));
 }
 
 #[test]
-fn off_is_off() {
+fn disabled_service_has_no_owners() {
     let s = Service { mode: Mode::Off, ..Service::shared("s") };
     assert_eq!(shares(&s, &[("a", ""), ("b", "holds"), ("c", "")]), []);
     assert_eq!(why(&s, &[("a", "")], "a"), Some(Ineligible::Off));
 }
 
 #[test]
-fn a_blind_host_owns_nothing_unless_all_are_blind() {
+fn delivery_failure_excludes_host_unless_all_are_affected() {
     for s in [Service::shared("s"), Service { ill_serve: false, ..Service::shared("s") }] {
         assert_eq!(shares(&s, &[("a", "blind"), ("b", ""), ("c", "")]), [("b".into(), 8), ("c".into(), 8)]);
         assert_eq!(why(&s, &[("a", "blind"), ("b", ""), ("c", "")], "a"), Some(Ineligible::Blind));
         assert_eq!(shares(&s, &[("a", "blind"), ("b", "blind"), ("c", "blind")]).len(), 3);
         assert_eq!(shares(&s, &[("a", "blind"), ("b", "drained"), ("c", "joining")]), all("a"));
     }
-    // An unhealthy host that clients reach is better than a healthy one that they do not.
+    // An unhealthy host that receives client traffic is preferred over a healthy one that does not.
     let s = Service::shared("s");
     assert_eq!(shares(&s, &[("a", "blind"), ("b", "ill"), ("c", "blind")]), all("b"));
     assert_eq!(shares(&single(false), &[("a", ""), ("b", ""), ("c", "blind holds")]), all("a"));
 }
 
 #[test]
-fn who_is_drained_leaves_or_has_no_weight_serves_as_long_as_no_other_does() {
+fn drained_leaving_or_zero_weight_hosts_serve_as_last_resort() {
     let s = Service::shared("s");
     let both = |one: &str, other: &str| vec![(one.into(), 8), (other.into(), 8)];
     let cases = [
@@ -153,14 +153,14 @@ fn who_is_drained_leaves_or_has_no_weight_serves_as_long_as_no_other_does() {
         ("drained last", "drained last", "joining", both("a", "b")),
         ("drained last", "weightless last", "joining", all("b")),
         ("weightless last", "weightless last", "joining", both("a", "b")),
-        // A host that leaves (`joining`, since it is not eligible either) hands over to any host that stays.
+        // A leaving host hands over to any host that remains. It is modelled as `joining`, because both are ineligible.
         ("joining last", "drained last", "joining", all("b")),
         ("joining last", "ill", "joining", all("b")),
         ("joining last", "joining last", "joining", both("a", "b")),
-        // Unhealthy hosts come last among those that stay.
+        // Among the remaining hosts, unhealthy ones are the last choice.
         ("drained last", "ill", "ill", all("a")),
         ("drained ill last", "ill", "ill", both("b", "c")),
-        // A host does not know this rule.
+        // One of the hosts does not support this rule.
         ("drained", "drained", "joining", vec![]),
     ];
     for (a, b, c, owners) in cases {
@@ -173,8 +173,8 @@ fn who_is_drained_leaves_or_has_no_weight_serves_as_long_as_no_other_does() {
     assert_eq!(shares(&single(false), &one), all("b"));
 }
 
-/// Two services that go together, in a view with the services that are unhealthy and drained on each host. Returns each host's
-/// number of slices of either service, and the number of slices whose owners differ.
+/// Computes ownership for two linked services, given the unhealthy and drained services on each host. Returns each
+/// host's slice count for both services, and the number of slices whose owners differ.
 fn together(mode: Mode, hosts: &[(&str, &[&str], &[&str])]) -> (Vec<u32>, Vec<u32>, usize) {
     let leader = Service { mode, ..Service::shared("rest") };
     let follower = Service { mode: Mode::Follows("rest".into()), ..Service::shared("ftp") };
@@ -194,10 +194,10 @@ fn together(mode: Mode, hosts: &[(&str, &[&str], &[&str])]) -> (Vec<u32>, Vec<u3
 }
 
 #[test]
-fn a_service_that_follows_another_one_has_the_same_host_for_each_client() {
+fn follower_service_has_same_owners_as_leader() {
     let (one, other, apart) = together(Mode::Shared, &[("a", &[], &[]), ("b", &[], &[]), ("c", &[], &[])]);
     assert_eq!((one, other, apart), (vec![6, 5, 5], vec![6, 5, 5], 0));
-    // A host on which one of them is unhealthy or drained gives up both.
+    // A host on which either service is unhealthy or drained releases both.
     for (ill, drained) in [(&["ftp"][..], &[][..]), (&["rest"], &[]), (&[], &["ftp"]), (&[], &["rest"])] {
         let hosts: [(&str, &[&str], &[&str]); 3] = [("a", ill, drained), ("b", &[], &[]), ("c", &[], &[])];
         assert_eq!(together(Mode::Shared, &hosts), (vec![0, 8, 8], vec![0, 8, 8], 0), "{ill:?} {drained:?}");
@@ -208,8 +208,8 @@ fn a_service_that_follows_another_one_has_the_same_host_for_each_client() {
 }
 
 #[test]
-fn no_service_goes_where_it_is_ill_for_the_sake_of_another_one() {
-    // No host has both healthy.
+fn linked_services_split_rather_than_use_unhealthy_host() {
+    // There is no host on which both services are healthy.
     let hosts: [(&str, &[&str], &[&str]); 3] =
         [("a", &["ftp"], &[]), ("b", &["rest"], &[]), ("c", &["ftp"], &[])];
     assert_eq!(together(Mode::Shared, &hosts), (vec![0, 16, 0], vec![8, 0, 8], 16));

@@ -1,11 +1,12 @@
-//! Blindness: a host that gossips while clients do not reach it gives its slices up.
+//! Detects delivery failures. A host that still exchanges gossip but receives no client traffic releases its slices.
 //!
-//! Every host sends delivery probes as clients would, and reports the probes that it sees. A host that sees none may not be at
-//! fault: the others' may be lost on their side. So it counts as blind only if probes of a third host reach another one that can
-//! take over. Without a third host, frames of clients must reach the other one and not this one.
+//! Every host sends delivery probes the way a client would, and reports which probes it receives. A host that receives
+//! none is not necessarily at fault, because the probes may be getting lost at the senders. It therefore has a delivery
+//! failure only if probes from a third host reach another host that can take over. If there is no third host, client
+//! frames must be reaching the other host but not this one.
 //!
-//! A blind host stays a member of the view that owns nothing ([`crate::service`]), so its slices move as planned. If all
-//! hosts of a service are blind, none counts as blind.
+//! A host with a delivery failure remains in the view but owns no slices ([`crate::service`]), so its slices move in a
+//! planned handover. If all hosts of a service have a delivery failure, it is ignored.
 
 use core::time::Duration;
 
@@ -15,13 +16,13 @@ use crate::health::{Health, Rules, State};
 use crate::sight::{Arrival, IpVersion, Sight};
 use crate::time::Time;
 
-/// Heartbeats in a row until a host counts as blind: the others' reports may be as old.
+/// Number of consecutive heartbeats before a delivery failure is declared. The peers' reports may be that old.
 const FALL: u8 = 3;
-/// Heartbeats in a row until it sees again, so that slices come back only once. A host that soon becomes blind again is held
-/// out for longer.
+/// Number of consecutive heartbeats before delivery counts as restored, so that slices move back only once. A host that
+/// fails again soon afterwards is held down for longer.
 const RISE: u8 = 20;
 
-/// Damped judgement of whether clients reach this host.
+/// Creates the flap-damped state that tracks whether client traffic reaches this host.
 pub(super) fn seeing(heartbeat: Duration, blind: bool, now: Time) -> Health {
     Health::known(rules(heartbeat), !blind, now)
 }
@@ -31,7 +32,7 @@ fn rules(heartbeat: Duration) -> Rules {
 }
 
 impl Node {
-    /// Takes a new state of the delivery probes.
+    /// Records which delivery probes currently reach this host.
     pub(super) fn see(&mut self, sight: Sight) {
         if self.sight != sight {
             self.sight = sight;
@@ -39,23 +40,25 @@ impl Node {
         }
     }
 
-    /// Whether a living host reports that our probes do not arrive there.
+    /// Returns whether any live peer reports that it does not receive our probes.
     pub fn is_missed(&self) -> bool {
         let misses = |p: &Peer| IpVersion::BOTH.iter().any(|v| !p.report.sight.sees(&self.me, *v));
         self.peers.values().any(|p| p.alive && misses(p))
     }
 
-    /// Whether this host counts itself as blind.
+    /// Returns whether this host has concluded that it receives no client traffic.
     pub fn is_blind(&self) -> bool {
         self.seeing.state() == State::Ill
     }
 
-    /// Continues the judgement in a new incarnation, where the time without one does not count as silence.
+    /// Carries the delivery state over to a new incarnation. The gap between incarnations does not count as a check
+    /// timeout.
     pub(super) fn keep_sight(&mut self, now: Time) {
         self.seeing = self.seeing.clone().continued(rules(self.timing.heartbeat), now);
     }
 
-    /// Judges the sight, at each heartbeat. A joining host may not have heard any other yet, so its state stays.
+    /// Updates the delivery state on every heartbeat. A joining host keeps its state, because it may not have heard
+    /// from any peer yet.
     pub(super) fn judge_sight(&mut self, now: Time) {
         let unreached = if self.serves() { self.is_unreached() } else { self.is_blind() };
         let sees = !unreached || self.broken(Broken::BlindServes);
@@ -66,7 +69,7 @@ impl Node {
         }
     }
 
-    /// Whether clients of an IP version do not reach this host, though they reach another one that serves.
+    /// Returns whether clients of some IP version reach another serving host but not this one.
     fn is_unreached(&self) -> bool {
         let missed = |version: &IpVersion| {
             let mut others = self.others_that_serve().peekable();
@@ -83,7 +86,7 @@ impl Node {
             };
             let has_clients = || other.report.sight.arrival == Arrival::Clients;
             match self.sight.arrival {
-                // This host drops the others' probes, or cannot reply to clients. Then its own probes may be lost too.
+                // This host drops the peers' probes or cannot reply to clients, so its own probes may be lost too.
                 Arrival::Dropped => sees(&self.me) || sees_third() || has_clients(),
                 Arrival::Unknown => sees_third(),
                 Arrival::Nothing => sees_third() || sees(&self.me) && has_clients(),

@@ -1,4 +1,4 @@
-//! The cluster as one host sees it, for people and their tools.
+//! The cluster status as seen by one host, for operators and their tools.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -14,62 +14,63 @@ use crate::slice_states::{self, ServiceSlices};
 use crate::time::Time;
 use crate::view::{DefinitionId, ViewId};
 
-/// Status of the cluster, as one host knows it.
+/// The status of the cluster as seen by one host.
 #[derive(Clone, Debug)]
 pub struct Status {
     /// Phase of this host.
     pub state: HostState,
-    /// Reason why this host does not serve yet, if it holds back.
+    /// The reason why this host is not serving yet, if it is waiting.
     pub hold: Option<HoldReason>,
     /// This host's view.
     pub view: Option<ViewId>,
-    /// Whether every host of the view has agreed on it.
+    /// Whether all hosts in the view have agreed on it.
     pub agreed: bool,
-    /// Every configured host, this one included.
+    /// The status of every configured host, including this one.
     pub hosts: Vec<HostStatus>,
-    /// Every service.
+    /// The status of every service.
     pub services: Vec<ServiceStatus>,
-    /// Configured hosts whose datagrams failed authentication of late.
+    /// Configured hosts whose datagrams have recently failed authentication.
     pub unauthenticated: Vec<String>,
-    /// Configured hosts that speak another version of the protocol.
+    /// Configured hosts that use a different protocol version.
     pub other_version: Vec<String>,
 }
 
-/// Status of one host, as this one knows it.
+/// The status of one host as seen by this host.
 #[derive(Clone, Debug)]
 pub struct HostStatus {
-    /// Its name.
+    /// The host's name.
     pub name: String,
-    /// Whether it was heard within the expiry.
+    /// Whether the host was heard from within the expiry period.
     pub alive: bool,
-    /// Time since its last report in milliseconds; `None` if it was never heard.
+    /// Milliseconds since the host's last report, or `None` if it has never been heard from.
     pub heard_ms: Option<u64>,
-    /// Age of our report that its last report answered, when that came, in milliseconds; `None` if it answered none.
+    /// The age in milliseconds of our acknowledged report at the time when the host's last report arrived, or `None` if
+    /// it has acknowledged none.
     pub answered_ms: Option<u64>,
-    /// Its last report; an empty one of a joining host if it was never heard.
+    /// The host's last report. If it has never been heard from, this is an empty report in the joining state.
     pub report: Arc<Report>,
-    /// Why it owns no slice of a service, by service. Services of which it owns slices are missing.
+    /// The reason why the host owns no slices, keyed by service. Services in which it owns slices are omitted.
     pub ineligible: BTreeMap<String, Ineligible>,
 }
 
 /// Status of one service on this host.
 #[derive(Clone, Debug)]
 pub struct ServiceStatus {
-    /// Its name.
+    /// The service's name.
     pub name: String,
-    /// Slices that this host's kernel accepts.
+    /// Number of slices that this host's kernel accepts.
     pub owned: u32,
-    /// Slices on their way: this host's by the view but not yet accepted, accepted but no longer its own, or still
-    /// relayed to or by it.
+    /// Number of slices in transit. These are assigned to this host but not yet accepted, accepted but no longer
+    /// assigned to it, or still being relayed to or from it.
     pub unsettled: u32,
-    /// Moved slices that may have connections left here.
+    /// Number of moved slices that may still have connections on this host.
     pub moving: u32,
-    /// Whether the operator has drained it on this host.
+    /// Whether the operator has drained the service on this host.
     pub drained: bool,
 }
 
 impl Node {
-    /// The cluster's status at `now`.
+    /// Returns the cluster status at `now`.
     pub fn status(&self, now: Time) -> Status {
         let services = self.cluster.service_names().map(|name| {
             let none = ServiceSlices::default();
@@ -85,7 +86,7 @@ impl Node {
             state: self.state(),
             hold: self.hold.clone(),
             view: self.view.as_ref().map(|v| v.id),
-            // A host that holds back agrees to a view in which it owns nothing.
+            // A host that is waiting to serve agrees to a view in which it owns nothing.
             agreed: self.agreed && self.hold.is_none(),
             hosts: self.hosts(now),
             services: services.collect(),
@@ -95,7 +96,7 @@ impl Node {
     }
 
     fn hosts(&self, now: Time) -> Vec<HostStatus> {
-        // By the present view, agreed or not. Without a view, no reasons are known.
+        // The reasons are based on the current view, whether or not it is agreed. Without a view they are unknown.
         let of =
             |members| self.cluster.services.iter().map(move |s| (s, s.ineligible(&self.cluster, members)));
         let ineligible: Vec<_> = self.view.iter().flat_map(|view| of(&view.members)).collect();
@@ -125,35 +126,37 @@ impl Node {
         self.cluster.hosts.iter().map(host).collect()
     }
 
-    /// The last report of another host, if it was heard within the expiry.
+    /// Returns a peer's last report if the peer was heard from within the expiry period.
     pub fn living(&self, host: &str) -> Option<&Report> {
         self.peers.get(host).filter(|p| p.alive).map(|p| &*p.report)
     }
 
-    /// Whether another host has been heard within the expiry.
+    /// Returns whether a peer was heard from within the expiry period.
     pub fn hears(&self, host: &str) -> bool {
         self.living(host).is_some()
     }
 
-    /// The MAC address of a host's service device, by its last report.
+    /// Returns the MAC address of a peer's service interface, according to its last report.
     pub fn mac_of(&self, host: &str) -> Option<[u8; 6]> {
         self.peers.get(host).map(|p| p.report.mac).filter(|mac| *mac != [0; 6])
     }
 
-    /// Whether no slice is on its way between this host's kernel and another's.
+    /// Returns whether no slice is in transit between this host and another.
     pub fn is_settled(&self) -> bool {
         let still =
             |h: &ServiceSlices| h.all_relaying().is_empty() && h.incoming.is_empty() && h.taking.is_empty();
         self.phase == Phase::Serving && self.pending.is_none() && self.agreed && self.held.values().all(still)
     }
 
-    /// The ownership table of a service, by the view that was last agreed or, where there is no agreement,
-    /// the view that was there for a heartbeat; none while this host joins for the first time.
+    /// Returns the ownership table of a service.
+    ///
+    /// The table is based on the last agreed view or, without agreement, on the last view that was stable for a
+    /// heartbeat. Returns `None` while this host is joining for the first time.
     pub fn table(&self, service: &str) -> Option<&Table> {
         self.tables.present()?.get(service)
     }
 
-    /// Phase of this host.
+    /// Returns this host's phase.
     pub fn state(&self) -> HostState {
         match self.phase {
             Phase::Starting | Phase::Joining { .. } => HostState::Joining,
@@ -164,17 +167,17 @@ impl Node {
         }
     }
 
-    /// Whether every living host computes with the view of this one and has answered its entry into it.
+    /// Returns whether every live host uses this host's view and has acknowledged that this host entered it.
     pub fn agreed(&self) -> bool {
         self.agreed
     }
 
-    /// The definition that is in force.
+    /// Returns the ID of the active config.
     pub fn definition(&self) -> DefinitionId {
         self.cluster.definition
     }
 
-    /// The claims of all hosts that may be alive, this one included.
+    /// Returns the claims of all hosts that may be alive, including this one.
     pub fn claims(&self) -> BTreeMap<&str, Claims> {
         let peers = self.peers.iter().filter(|(_, p)| p.alive);
         let mut claims: BTreeMap<&str, _> =
@@ -183,7 +186,7 @@ impl Node {
         claims
     }
 
-    /// The new flows that this host's kernel may accept.
+    /// Returns the slices in which this host's kernel may be accepting new flows.
     pub fn own_claims(&self) -> Claims {
         slice_states::pick(&self.held, |h| h.accepted.clone())
     }

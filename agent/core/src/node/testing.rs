@@ -1,4 +1,4 @@
-//! A host in the midst of its life, for tests of single decisions.
+//! Test fixtures that provide a running host, for unit tests of individual decisions.
 
 use alloc::borrow::ToOwned;
 use alloc::sync::Arc;
@@ -13,10 +13,10 @@ use crate::slices::SliceSet;
 use crate::time::{Time, Timing};
 use crate::view::{Cluster, DefinitionId};
 
-/// Start of a test.
+/// The time at which a test starts.
 pub(super) const NOW: Time = Time::from_millis(100_000);
 
-/// The definition of all hosts.
+/// The config that all hosts use.
 pub(super) const OURS: DefinitionId = DefinitionId([5; 16]);
 
 pub(super) const fn ms(ms: u64) -> Duration {
@@ -27,8 +27,8 @@ pub(super) fn set(slices: &[u32]) -> SliceSet {
     slices.iter().copied().collect()
 }
 
-/// The host `b` of a cluster that has been at rest for long, by the default timing. It is in its 7th incarnation, has just
-/// sent its 50th report, and all others have answered that.
+/// Returns host `b` of a long-stable cluster with the default timing. The host is in its 7th incarnation and has just
+/// sent its 50th report, which all peers have acknowledged.
 pub(super) fn host(others: &[&str]) -> Node {
     let cluster = Cluster {
         name: "test".into(),
@@ -74,12 +74,12 @@ pub(super) fn peer<'a>(node: &'a mut Node, name: &str) -> &'a mut Peer {
     node.peers.get_mut(name).unwrap()
 }
 
-/// The last report of another host.
+/// Returns a peer's last report.
 pub(super) fn report<'a>(node: &'a mut Node, name: &str) -> &'a mut Report {
     Arc::make_mut(&mut peer(node, name).report)
 }
 
-/// The host's queued actions, reports included.
+/// Drains the host's queued actions, including reports.
 pub(super) fn actions(node: &mut Node) -> vec::Vec<Action> {
     node.flush_outbox();
     node.actions.drain(..).collect()

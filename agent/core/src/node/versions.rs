@@ -1,12 +1,14 @@
-//! Hosts that speak another version of the protocol: only the sender of their reports, and its part in serving, can be
-//! read.
+//! Handles hosts that use a different protocol version. Only the sender and its serving role can be decoded from their
+//! reports.
 //!
-//! Hosts that cannot read each other's reports cannot agree, so hosts of two versions never serve side by side:
+//! Hosts that cannot decode each other's reports cannot reach agreement, so these rules keep two versions from serving
+//! at the same time:
 //!
-//! 1. A joining host waits for as long as a host of another version serves, or one of a newer version is about to.
-//! 2. A host that hears another version serves only after it has been a candidate for an expiry.
-//! 3. A leaving host that has handed over takes nothing again once a host of another version is about to serve.
-//! 4. Where both serve, since they could not hear each other before, the older version gives way.
+//! 1. A joining host waits while a host with a different version is serving, or one with a newer version is about to.
+//! 2. A host that hears from a different version serves only after it has been a candidate for one expiry period.
+//! 3. A leaving host that has handed over its slices does not acquire any again once a host with a different version is
+//!    about to serve.
+//! 4. If both versions are serving because they could not reach each other earlier, the older version yields.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -17,19 +19,19 @@ use super::{Node, Phase};
 use crate::report::{Part, Stamp};
 use crate::time::Time;
 
-/// A host of another version.
+/// A host that uses a different protocol version.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct Foreign {
-    /// Its last report; only later ones are accepted.
+    /// The stamp of its last report. Only later reports are accepted.
     stamp: Stamp,
-    /// Arrival of that report; `None` after an expiry.
+    /// When that report arrived, or `None` once it has expired.
     pub heard: Option<Time>,
     part: Part,
     newer: bool,
 }
 
 impl Node {
-    /// Takes a report of another version.
+    /// Processes a report that uses a different protocol version.
     pub(super) fn hear_foreign(&mut self, now: Time, host: String, stamp: Stamp, part: Part, newer: bool) {
         let known = self.foreign.get(&host);
         if host == self.me
@@ -41,7 +43,7 @@ impl Node {
         self.foreign.insert(host, Foreign { stamp, heard: Some(now), part, newer });
     }
 
-    /// Forgets the arrival of reports older than an expiry, but keeps their numbers.
+    /// Clears the arrival time of expired reports, but keeps their stamps.
     pub(super) fn expire_foreign(&mut self, now: Time) {
         let expiry = self.expiry();
         for foreign in self.foreign.values_mut() {
@@ -49,23 +51,24 @@ impl Node {
         }
     }
 
-    /// Configured hosts that speak another version now and fulfil `is_such`.
+    /// Returns the configured hosts that currently use a different protocol version and satisfy `is_such`.
     pub(super) fn other_version(&self, is_such: impl Fn(&Foreign) -> bool) -> Vec<String> {
         let such = self.foreign.iter().filter(|(_, foreign)| foreign.heard.is_some() && is_such(foreign));
         such.map(|(host, _)| host.clone()).collect()
     }
 
-    /// The hosts that a joining host has to wait for.
+    /// Returns the hosts with a different version that a joining host must wait for.
     pub(super) fn foreign_first(&self) -> Vec<String> {
         self.other_version(|f| f.part == Part::Serves || f.newer && f.part == Part::Candidate)
     }
 
-    /// Whether hosts of another version serve, or are about to.
+    /// Returns whether hosts with a different version are serving or about to serve.
     pub(super) fn is_foreign_served(&self) -> bool {
         !self.other_version(|f| f.part != Part::None).is_empty()
     }
 
-    /// Keeps a leaving host without slices from serving as the last one: hosts of another version do not wait for it.
+    /// Prevents a leaving host without slices from serving as a last resort, because hosts with a different version do
+    /// not wait for it.
     pub(super) fn yield_to_other_version(&mut self) {
         let yields = self.is_foreign_served();
         if let Phase::Leaving(leave) = &mut self.phase {
@@ -73,7 +76,7 @@ impl Node {
         }
     }
 
-    /// The hosts of a newer version that serve too, and to which a host that serves gives way.
+    /// Returns the serving hosts that use a newer version. A serving host must yield to them.
     pub(super) fn newer_served(&self) -> Vec<String> {
         self.other_version(|f| f.newer && f.part == Part::Serves)
     }
