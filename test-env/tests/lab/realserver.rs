@@ -1,5 +1,5 @@
-//! `onemac realserver` on machines without an agent. The tests play the director by what it does to packets: a frame to the
-//! server's MAC address, or a translated destination.
+//! Tests `onemac realserver` on machines without an agent. The tests simulate a director by sending frames to the
+//! server's MAC address or by translating the destination address.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -21,7 +21,7 @@ fn lab(backends: &str) -> Result<Lab> {
     build(&plan)
 }
 
-/// Builds a lab whose definition names other machines as directors.
+/// Builds a lab whose configuration lists other machines as the directors.
 fn build(plan: &Plan) -> Result<Lab> {
     let lab = Lab::build(plan)?;
     let mut definition = lab.definition().clone();
@@ -54,12 +54,12 @@ fn state(host: &Host) -> Result<String> {
 
 #[test]
 #[ignore = "needs root"]
-fn direct_answers_clients_and_is_silent_in_arp() -> Result<()> {
+fn direct_serves_clients_without_advertising_vip() -> Result<()> {
     let lab = lab("method: direct, servers: [{ address: 192.0.2.11 }]")?;
     let host = lab.host(1);
     let before = state(host)?;
     let _server = host.start_server(PORT)?;
-    // The router sends its frames as a director would.
+    // Static neighbour entries make the router send frames as a director would.
     let (vip4, vip6) = (addr::VIP4, addr::VIP6);
     let to = host.mac();
     lab.router().ip(&format!(
@@ -87,7 +87,7 @@ fn direct_answers_clients_and_is_silent_in_arp() -> Result<()> {
     let vip = (IpAddr::from(vip4), PORT).into();
     ensure!(fetch_tcp(lab.clients(), clients[0], vip, 100_000, PATIENCE)? == "h1");
 
-    // No machine learns the shared address from the server: neither by asking, nor from the server's own questions.
+    // No machine may learn the VIP from the real server, either from its replies or from its own ARP requests.
     let tap = Capture::start(lab.neighbour(), "eth0")?;
     let wire = Injector::open(lab.neighbour(), "eth0")?;
     let us = mac(addr::NEIGHBOUR_MAC);
@@ -111,7 +111,7 @@ fn direct_answers_clients_and_is_silent_in_arp() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn nat_sends_answers_and_nothing_else_back_by_the_gateway() -> Result<()> {
+fn nat_routes_only_replies_through_gateway() -> Result<()> {
     let gateway = addr::NEIGHBOUR4;
     let lab = lab(&format!(
         "method: nat, gateway: {{ address: {gateway}, interface: eth0 }}, servers: [{{ address: 192.0.2.11 }}]"
@@ -119,7 +119,7 @@ fn nat_sends_answers_and_nothing_else_back_by_the_gateway() -> Result<()> {
     let host = lab.host(1);
     let before = state(host)?;
     let _server = host.start_server(PORT)?;
-    // The neighbour is the director.
+    // The neighbour acts as the director.
     let director = lab.neighbour();
     director.sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv4.conf.eth0.send_redirects", "0")])?;
     director.ip(&format!("addr add {}/32 dev eth0", addr::VIP4))?;
@@ -131,20 +131,20 @@ fn nat_sends_answers_and_nothing_else_back_by_the_gateway() -> Result<()> {
     director.run("nft", &[&rules])?;
     let client = client_v4(1)[0];
     let vip = (IpAddr::from(addr::VIP4), PORT).into();
-    // Over TCP: a UDP client without a connection accepts an answer from any address.
+    // Use TCP, because an unconnected UDP client accepts a reply from any address.
     ensure!(fetch_tcp(lab.clients(), client, vip, 100, SHORT).is_err(), "answered past the director");
 
     done(host, "apply")?;
     ensure!(ask_udp(lab.clients(), client, vip, 100, PATIENCE)?.0 == "h1");
     ensure!(fetch_tcp(lab.clients(), client, vip, 100_000, PATIENCE)? == "h1");
-    // Packets that are no answers of the service go as before.
+    // Packets other than the service's replies are routed as before.
     let by = |port: &str| -> Result<String> {
         let (to, from) = (client.to_string(), host.v4().to_string());
         host.netns().run("ip", &["route", "get", &to, "from", &from, "ipproto", "tcp", "sport", port])
     };
     ensure!(by(&PORT.to_string())?.contains(&format!("via {gateway}")));
     ensure!(by("22")?.contains(&format!("via {}", addr::ROUTER4)));
-    // A director that checks the server is a neighbour, and gets the answer directly.
+    // A director that health-checks the server is on the same subnet, so it gets the reply directly.
     let (to, from, port) = (addr::NEIGHBOUR4.to_string(), host.v4().to_string(), PORT.to_string());
     let direct = ["route", "get", &to, "from", &from, "ipproto", "tcp", "sport", &port];
     ensure!(!host.netns().run("ip", &direct)?.contains("via"));
@@ -156,7 +156,7 @@ fn nat_sends_answers_and_nothing_else_back_by_the_gateway() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn what_is_there_already_stays() -> Result<()> {
+fn existing_settings_are_preserved() -> Result<()> {
     let lab = lab("method: direct, servers: [{ address: 192.0.2.11 }]")?;
     let host = lab.host(1);
     host.netns().ip(&format!("addr add {}/32 dev lo", addr::VIP4))?;
@@ -169,7 +169,7 @@ fn what_is_there_already_stays() -> Result<()> {
     );
     done(host, "clean")?;
     ensure!(state(host)? == before);
-    // On another device the kernel would answer ARP for the address.
+    // If the VIP is on any interface other than loopback, the kernel would reply to ARP requests for it.
     host.netns().ip(&format!("addr del {0}/32 dev lo\naddr add {0}/32 dev eth0", addr::VIP4))?;
     let refused = realserver(host, "apply")?;
     ensure!(refused.code == 1 && refused.stderr.contains("eth0"), "{}", refused.stderr);
@@ -187,7 +187,7 @@ fn what_is_there_already_stays() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn real_servers_of_one_machine_do_not_know_of_each_other() -> Result<()> {
+fn real_servers_sharing_a_run_dir_are_independent() -> Result<()> {
     let mut plan = Plan::hosts(2);
     let servers = "[{ address: 192.0.2.11 }, { address: 192.0.2.12 }]";
     plan.definition.more = format!(
@@ -214,10 +214,10 @@ fn real_servers_of_one_machine_do_not_know_of_each_other() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_repeat_that_fails_leaves_the_settings() -> Result<()> {
+fn failed_reapply_keeps_settings() -> Result<()> {
     let lab = lab("method: direct, servers: [{ address: 192.0.2.11 }]")?;
     let netns = lab.host(1).netns();
-    // An operator has added the addresses: only the settings are left to make.
+    // The operator has already added the addresses, so only the sysctls need to be set.
     netns.ip(&format!("addr add {}/32 dev lo\naddr add {}/128 dev lo nodad", addr::VIP4, addr::VIP6))?;
     netns.sysctl(&[("net.ipv4.conf.all.arp_ignore", "0")])?;
     done(lab.host(1), "apply")?;
@@ -230,7 +230,7 @@ fn a_repeat_that_fails_leaves_the_settings() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn two_clusters_may_have_a_service_of_one_name() -> Result<()> {
+fn two_clusters_can_share_a_service_name() -> Result<()> {
     let lab = lab("method: direct, servers: [{ address: 192.0.2.11 }]")?;
     let host = lab.host(1);
     let before = state(host)?;

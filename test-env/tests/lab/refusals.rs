@@ -1,4 +1,5 @@
-//! Cases in which onemac cannot or must not work: a clear message, the right exit code, and nothing half-made.
+//! Tests cases in which onemac cannot or must not run. It must print a clear message, exit with the right code and
+//! leave no partial setup behind.
 
 use std::os::unix::fs::chown;
 use std::time::Duration;
@@ -21,7 +22,8 @@ fn ensure_untouched(host: &Host, before: &Snapshot) -> Result<()> {
     before.ensure_same(&Snapshot::take(host.netns())?, "after the refusal")
 }
 
-/// Starts the agent where it must refuse to run; fails unless it ends with that code, prints all these words, and leaves nothing.
+/// Starts an agent that is expected to refuse to run. Fails unless it exits with `code`, prints all the given strings
+/// and leaves nothing behind.
 fn ensure_refuses(host: &Host, code: i32, words: &[&str]) -> Result<()> {
     let before = Snapshot::take(host.netns())?;
     host.start_agent()?;
@@ -37,7 +39,7 @@ fn ensure_refuses(host: &Host, code: i32, words: &[&str]) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn without_its_interface() -> Result<()> {
+fn rejects_missing_interface() -> Result<()> {
     let mut plan = Plan::hosts(1);
     plan.definition.hosts[0].interface = "eth7".to_owned();
     let lab = Lab::build(&plan)?;
@@ -46,17 +48,18 @@ fn without_its_interface() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn with_its_card_in_a_bridge() -> Result<()> {
+fn rejects_interface_that_is_a_bridge_port() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
-    // The kernel gives frames of a device to one taker only; the agent notices that after it has made the rules.
+    // An interface can have only one receive handler. The agent detects the conflict only after it has installed its
+    // rules.
     host.netns().ip("link add br9 type bridge\nlink set eth0 master br9")?;
     ensure_refuses(host, 1, &["onemac0", "bridge"])
 }
 
 #[test]
 #[ignore = "needs root"]
-fn with_a_foreign_device_of_its_name() -> Result<()> {
+fn rejects_foreign_interface_named_onemac0() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
     host.netns().ip("link add onemac0 type veth peer name other\nlink set onemac0 up")?;
@@ -75,7 +78,7 @@ fn with_a_foreign_device_of_its_name() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn with_a_shared_address_on_the_host_itself() -> Result<()> {
+fn rejects_vip_already_configured_on_host() -> Result<()> {
     for (address, device) in
         [("192.0.2.53/32", "lo"), ("192.0.2.53/24", "eth0"), ("2001:db8:0:1::53/64", "eth0")]
     {
@@ -90,11 +93,11 @@ fn with_a_shared_address_on_the_host_itself() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn without_root() -> Result<()> {
+fn refuses_to_run_without_root() -> Result<()> {
     const NOBODY: u32 = 65534;
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
-    // All files belong to `nobody`, so that only the rights over the network are missing.
+    // All files belong to `nobody`, so that only the network privileges are missing.
     for path in [host.dir().to_owned(), host.run_dir(), host.definition_path(), host.dir().join("secret.key")]
     {
         chown(&path, Some(NOBODY), Some(NOBODY))?;
@@ -104,7 +107,7 @@ fn without_root() -> Result<()> {
     let before = Snapshot::take(host.netns())?;
     for (command, code) in [("run", 1), ("clean", 1), ("run", 2)] {
         if code == 2 {
-            // An unreadable secret is not a missing one.
+            // An unreadable secret must not be reported as missing.
             chown(host.dir().join("secret.key"), Some(0), Some(0))?;
         }
         let mut process = host.netns().command("timeout");
@@ -128,13 +131,13 @@ fn without_root() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn with_a_shared_address_already_elsewhere_on_the_wire() -> Result<()> {
+fn rejects_vip_in_use_on_segment() -> Result<()> {
     for vip in [format!("{}/24", addr::VIP4), format!("{}/64 nodad", addr::VIP6)] {
         let lab = Lab::build(&Plan::hosts(1))?;
         lab.neighbour().ip(&format!("addr add {vip} dev eth0"))?;
         let address = vip.split('/').next().unwrap_or_default();
         ensure_refuses(lab.host(1), 1, &[address, addr::NEIGHBOUR_MAC])?;
-        // Only the stranger's presence was in the way.
+        // The agent starts normally once the foreign host has given up the address.
         lab.neighbour().ip(&format!("addr del {} dev eth0", vip.trim_end_matches(" nodad")))?;
         lab.host(1).start_agent()?;
         lab.wait_settled()?;
@@ -144,7 +147,7 @@ fn with_a_shared_address_already_elsewhere_on_the_wire() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn with_an_agent_on_the_host_already() -> Result<()> {
+fn rejects_second_agent_on_same_host() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     let host = lab.host(1);
     let chains = || host.netns().run("nft", &["list", "chains"]).map(|all| without_passing_chains(&all));
@@ -158,7 +161,7 @@ fn with_an_agent_on_the_host_already() -> Result<()> {
         ensure!(output.status.code() == Some(1), "ended with {} and said:\n{said}", output.status);
         ensure!(said.contains("another"), "said:\n{said}");
     }
-    // The first agent lives, answers, and serves.
+    // The first agent is still running, responding and serving.
     assert_eq!(rules, chains()?);
     lab.wait_settled()?;
     let clean = host.onemac(&["clean"])?;
@@ -170,7 +173,7 @@ fn with_an_agent_on_the_host_already() -> Result<()> {
 /// The host itself and its containers may share `/run`.
 #[test]
 #[ignore = "needs root"]
-fn with_the_run_directory_of_an_agent_in_another_network_namespace() -> Result<()> {
+fn rejects_run_dir_of_agent_in_another_namespace() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
     let (first, other) = (lab.host(1), lab.host(2));
     first.start_agent()?;
@@ -196,7 +199,7 @@ fn with_the_run_directory_of_an_agent_in_another_network_namespace() -> Result<(
 
 #[test]
 #[ignore = "needs root"]
-fn with_a_secret_that_others_can_read_or_that_is_none() -> Result<()> {
+fn rejects_insecure_invalid_or_missing_secret() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
     let good = std::fs::read_to_string(host.dir().join("secret.key"))?;
@@ -212,7 +215,7 @@ fn with_a_secret_that_others_can_read_or_that_is_none() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn with_a_wrong_definition_or_host_name() -> Result<()> {
+fn rejects_invalid_config_or_host_name() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
     let host = lab.host(1);
     let mut definition = lab.definition().clone();
@@ -223,19 +226,20 @@ fn with_a_wrong_definition_or_host_name() -> Result<()> {
     definition.hosts[0].name = "other".to_owned();
     host.write_definition(&definition)?;
     ensure_refuses(host, 2, &["h1", "other"])?;
-    // This host under another one's name: it lacks the gossip address.
+    // Give this host another host's name, whose gossip address it does not have.
     definition.hosts[0].name = "h2".to_owned();
     definition.hosts[1].name = "h1".to_owned();
     host.write_definition(&definition)?;
     ensure_refuses(host, 1, &["192.0.2.12"])
 }
 
-/// Returns all problems in a status as one text.
+/// Returns all problems in a status as a single string.
 fn problems(status: &Value) -> String {
     status["problems"].to_string()
 }
 
-/// Checks that one host of three stays apart for a reason that it and the others name, and that the two others serve all slices.
+/// Checks that one of three hosts stays out of the cluster, that all hosts report the reason, and that the other two
+/// serve all slices.
 fn ensure_apart(lab: &Lab, apart: usize, reason: &str) -> Result<()> {
     let outsider = lab.host(apart);
     let name = outsider.name();
@@ -268,7 +272,7 @@ fn ensure_apart(lab: &Lab, apart: usize, reason: &str) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn with_a_wrong_secret_on_one_host() -> Result<()> {
+fn host_with_wrong_secret_is_excluded() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3))?;
     let good = std::fs::read_to_string(lab.host(2).dir().join("secret.key"))?;
     lab.host(2).write_secret(&"ab".repeat(32), 0o600)?;
@@ -284,7 +288,7 @@ fn with_a_wrong_secret_on_one_host() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn with_another_definition_on_one_host() -> Result<()> {
+fn host_with_different_config_is_excluded() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3))?;
     let mut other = lab.definition().clone();
     other.hosts[0].weight = 7;
@@ -301,7 +305,7 @@ fn with_another_definition_on_one_host() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn commands_without_an_agent_say_so() -> Result<()> {
+fn commands_report_missing_agent() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     for command in [&["status"][..], &["status", "--json"], &["slices"], &["owner", "198.18.0.1"]] {
         let ended = lab.host(1).onemac(command)?;

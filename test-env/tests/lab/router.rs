@@ -1,4 +1,4 @@
-//! The shared address is a LAN's default gateway: every host forwards the clients of its slices.
+//! Tests the VIP as a LAN's default gateway. Each host forwards traffic for the clients in its slices.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -9,13 +9,14 @@ use anyhow::{Context, Result, bail, ensure};
 use onemac_test_env::{Lab, Plan, RealServer, addr, connect_from, owned_slices};
 
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Clients of the LAN, in a network of their own on the same wire.
+/// Number of LAN clients. They have their own subnet on the same segment.
 const CLIENTS: u8 = 200;
 const PORT: u16 = 443;
-/// Bytes of each part of a download.
+/// Size of each download chunk, in bytes.
 const PART: usize = 100_000;
 
-/// Prepares a host as an operator would: it forwards, and translates what leaves by its outer card.
+/// Configures a host as an operator would: enables forwarding and masquerades traffic that leaves through the external
+/// interface.
 fn make_router(lab: &Lab, number: usize) -> Result<()> {
     let netns = lab.host(number).netns();
     netns.sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv6.conf.all.forwarding", "1")])?;
@@ -24,15 +25,17 @@ fn make_router(lab: &Lab, number: usize) -> Result<()> {
     netns.run("nft", &[rules]).map(drop)
 }
 
-/// Connections of clients to a server outside, both ends.
+/// Both ends of the connections from LAN clients to an external server.
 struct Downloads {
     listener: TcpListener,
     server: SocketAddr,
-    /// The address that the server sees is that of the host that forwards.
+    /// The client end, the server end, and the source address that the server sees, which identifies the forwarding
+    /// host.
     pairs: Vec<(TcpStream, TcpStream, IpAddr)>,
 }
 
-/// Waits until the server hears its client, or the client hears that its connection is gone.
+/// Waits until the server receives the client's data, or the client learns that its connection is broken. Returns
+/// whether the data arrived.
 fn is_heard(near: &TcpStream, far: &mut TcpStream) -> Result<bool> {
     let until = Instant::now() + PATIENCE;
     far.set_read_timeout(Some(Duration::from_millis(50)))?;
@@ -56,7 +59,7 @@ impl Downloads {
         Ok(new)
     }
 
-    /// Every client begins one more download.
+    /// Opens one more download from every client.
     fn come(&mut self, lab: &Lab) -> Result<()> {
         for client in (1..=CLIENTS).map(|n| IpAddr::from([198, 19, 0, n])) {
             let near = lab.neighbour().within(|| connect_from(client, self.server, PATIENCE))?;
@@ -67,7 +70,7 @@ impl Downloads {
         Ok(())
     }
 
-    /// Every client gets the next part; returns those whose connection is broken, by host.
+    /// Sends the next chunk to every client. Returns the number of broken connections per forwarding host.
     fn go_on(&mut self) -> Result<BTreeMap<IpAddr, usize>> {
         let mut broken = BTreeMap::new();
         let part = vec![7; PART];
@@ -90,7 +93,7 @@ impl Downloads {
     }
 }
 
-/// Clients that exchange datagrams with a server outside, each with the address and port by which the server knows it.
+/// UDP sessions with an external server. Each client is stored with the address and port that the server sees.
 struct Sessions(UdpSocket, Vec<(UdpSocket, SocketAddr)>);
 
 impl Sessions {
@@ -112,7 +115,7 @@ impl Sessions {
         Ok(Self(far, clients))
     }
 
-    /// Every client still has the same way out.
+    /// Checks that every session still leaves through the same address and port.
     fn go_on(&self) -> Result<()> {
         let Self(far, clients) = self;
         for (near, known) in clients {
@@ -141,7 +144,7 @@ fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
         addr::VIP6
     ))?;
 
-    // Forwarding is off on the hosts.
+    // IP forwarding is still disabled on the hosts.
     let doctor = lab.host(1).onemac(&["doctor", &lab.host(1).definition_path().display().to_string()])?;
     ensure!(doctor.code == 1 && doctor.stdout.contains("IP forwarding is disabled"), "{doctor:?}");
     (1..=2).try_for_each(|number| make_router(&lab, number))?;
@@ -156,7 +159,7 @@ fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
 
     let sessions = Sessions::begin(&lab, &outside)?;
 
-    // A planned move: connections stay with their host, new ones go to the other.
+    // After a planned move, existing connections stay on their host and new ones go to the other.
     let drained = lab.host(1).onemac(&["drain"])?;
     ensure!(drained.code == 0, "{drained:?}");
     lab.wait_settled()?;
@@ -174,7 +177,7 @@ fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
 
     sessions.go_on().context("after a return")?;
 
-    // A host that forwards no more leaves its clients to the other.
+    // A host that stops forwarding hands its clients over to the other host.
     let owned = |host| lab.host(host).status().and_then(|status| owned_slices(&status));
     lab.host(1).netns().sysctl(&[("net.ipv4.ip_forward", "0")])?;
     lab.wait_until("the host to give its slices up", PATIENCE, || Ok(owned(1)? == 0 && owned(2)? == 1024))?;
@@ -182,11 +185,11 @@ fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
     lab.wait_until("the host to be back", PATIENCE, || Ok(owned(1)? > 0))?;
     lab.wait_settled()?;
 
-    // A power cut breaks the connections through that host, and no others; its clients go on by the other one.
+    // A power failure breaks only the connections through that host. Its clients continue through the other host.
     let mut downloads = Downloads::begin(&lab, &outside, PORT + 1)?;
     let by_host = downloads.by_host();
     lab.host(2).power_off()?;
-    // Without a pause: who comes now waits until the other host has taken over.
+    // Connect immediately. These clients have to wait until the other host has taken over.
     let began = Instant::now();
     downloads.come(&lab)?;
     eprintln!("200 connections, one after the other from the power cut on, took {:?}", began.elapsed());

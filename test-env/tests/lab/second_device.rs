@@ -1,4 +1,4 @@
-//! Other devices than the service device: they give no answers in the shared addresses' name, except to the host's own
+//! Tests that interfaces other than the service interface do not respond for the VIPs, except to the host's own
 //! containers.
 
 use std::net::IpAddr;
@@ -15,8 +15,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const SECOND_MAC: &str = "02:00:00:00:02:01";
 const ASKERS: u8 = 20;
 
-/// Checks the second card of `host`: every machine on the LAN asks for the shared addresses and learns the cluster MAC, but not
-/// from that card; then it sends to that card, and gets no answer.
+/// Checks that the second NIC does not serve the VIPs. LAN machines that resolve the VIPs must learn only the cluster
+/// MAC, and packets sent directly to that NIC must get no reply.
 fn ensure_second_card_is_closed(lab: &Lab, arrivals: &Arrivals, from: &[IpAddr], when: &str) -> Result<()> {
     let tap = Capture::start(lab.neighbour(), "eth0")?;
     let wire = Injector::open(lab.neighbour(), "eth0")?;
@@ -62,9 +62,9 @@ fn ensure_second_card_is_closed(lab: &Lab, arrivals: &Arrivals, from: &[IpAddr],
     Ok(())
 }
 
-/// Plugs a second card into the same switch as the first.
+/// Connects a second NIC to the same switch as the first.
 fn plug_second_card(lab: &Lab, host: &Host) -> Result<()> {
-    // A macvlan on the cable, since a veth would look like a container's.
+    // Use a macvlan on top of the veth, because a plain veth would look like a container's interface.
     lab.switch().netns().ip(&format!(
         "link add second type veth peer name cable\nlink set second master br0 up\nlink set cable up\n\
          link add link cable name eth1 address {SECOND_MAC} netns {} type macvlan mode private",
@@ -75,7 +75,7 @@ fn plug_second_card(lab: &Lab, host: &Host) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_second_card_on_the_same_wire_serves_nobody() -> Result<()> {
+fn second_nic_on_same_segment_does_not_serve() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease("3s"))?;
     let host = lab.host(1);
     plug_second_card(&lab, host)?;
@@ -87,7 +87,7 @@ fn a_second_card_on_the_same_wire_serves_nobody() -> Result<()> {
     let far = [client_v4(10), client_v6(10)].concat();
     let all = [on_lan.clone(), far].concat();
     ensure_second_card_is_closed(&lab, &arrivals, &all, "without an address")?;
-    // Clients are still shared, and none is lost.
+    // Clients are still distributed across all hosts, and all of them are served.
     let lan = neighbour_v4(ASKERS).into_iter().map(IpAddr::from);
     let lan = lan.chain(neighbour_v6(ASKERS).into_iter().map(IpAddr::from)).collect();
     lab.neighbour().ip("neigh flush all")?;
@@ -97,7 +97,7 @@ fn a_second_card_on_the_same_wire_serves_nobody() -> Result<()> {
 
     host.netns().ip("addr add 192.0.2.77/24 dev eth1\naddr add 2001:db8:0:1::77/64 dev eth1 nodad")?;
     ensure_second_card_is_closed(&lab, &arrivals, &all, "with an address in the same subnet")?;
-    // The shorter way to the LAN, on which strict checks would rely.
+    // Route to the neighbour through the second NIC, which would satisfy a strict reverse-path check.
     host.netns().ip("route replace 192.0.2.200/32 dev eth1\nroute replace 2001:db8:0:1::200/128 dev eth1")?;
     ensure_second_card_is_closed(&lab, &arrivals, &on_lan, "with the route to the asker")?;
     host.netns()
@@ -113,7 +113,7 @@ fn a_second_card_on_the_same_wire_serves_nobody() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_device_that_comes_later_is_closed_from_the_start() -> Result<()> {
+fn interface_added_later_is_blocked_immediately() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     let host = lab.host(1);
     let arrivals = Arrivals::start(host.netns(), "eth1")?;
@@ -145,7 +145,7 @@ fn container(lab: &Lab, name: &str, address: &[&str], gateways: &[&str]) -> Resu
 fn ensure_served(lab: &Lab, asker: &Netns, addresses: &[&str], who: &str) -> Result<()> {
     let clients = addresses.iter().map(|a| Ok(a.parse()?)).collect::<Result<Vec<IpAddr>>>()?;
     let prober = Prober::at(asker, clients);
-    // The agent opens the device when it notices it.
+    // The agent allows traffic on the interface once it has noticed it.
     lab.wait_until(&format!("{who} is served"), PATIENCE, || {
         prober.udp()?.ensure_once(who)?;
         Ok(true)
@@ -161,7 +161,7 @@ fn ensure_served(lab: &Lab, asker: &Netns, addresses: &[&str], who: &str) -> Res
 
 #[test]
 #[ignore = "needs root"]
-fn containers_of_the_host_and_the_host_itself_use_the_shared_addresses() -> Result<()> {
+fn host_and_its_containers_can_reach_vips() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     let host = lab.host(1);
     host.netns().sysctl(&[("net.ipv6.conf.default.accept_dad", "0")])?;
@@ -177,13 +177,13 @@ fn containers_of_the_host_and_the_host_itself_use_the_shared_addresses() -> Resu
     ensure_served(&lab, &plain, &["10.99.0.2"], "a container behind a cable")?;
     let own = [host.v4().to_string(), host.v6().to_string(), "127.0.0.1".into()];
     ensure_served(&lab, host.netns(), &[&own[0], &own[1]], "the host itself")?;
-    // After a restart too.
+    // It also works after a restart.
     host.kill_agent();
     host.start_agent()?;
     lab.wait_settled()?;
     ensure_served(&lab, &bridged, &["172.17.0.2", "fd00:17::2"], "a container after a restart")?;
 
-    // A bridge with a card in it leads to other machines.
+    // Once a bridge contains a NIC, it leads to other machines and must be blocked.
     let arrivals = Arrivals::start(host.netns(), "docker0")?;
     plug_second_card(&lab, host)?;
     host.netns().ip("link set eth1 master docker0")?;
@@ -197,10 +197,10 @@ fn containers_of_the_host_and_the_host_itself_use_the_shared_addresses() -> Resu
     Ok(())
 }
 
-/// Requests come in by the service device, replies leave by another, by the default route.
+/// Requests arrive on the service interface, and replies follow the default route through another interface.
 #[test]
 #[ignore = "needs root"]
-fn a_reply_that_leaves_by_another_device_says_nothing_about_the_address() -> Result<()> {
+fn asymmetric_routing_does_not_advertise_vip() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease("3s"))?;
     let (switch, router) = (lab.switch().netns(), lab.router());
     switch.ip(&format!(
@@ -255,7 +255,7 @@ fn a_reply_that_leaves_by_another_device_says_nothing_about_the_address() -> Res
             );
         }
     }
-    // With the strict check such a route does not work: the agent warns until that is over.
+    // Strict reverse-path filtering breaks this routing, so the agent warns until it is fixed.
     let host = lab.host(2);
     let warned = || -> Result<bool> {
         let warnings = host.status()?["warnings"].to_string();
@@ -263,18 +263,19 @@ fn a_reply_that_leaves_by_another_device_says_nothing_about_the_address() -> Res
     };
     ensure!(!warned()?, "warned of what is all right");
     host.netns().sysctl(&[("net.ipv4.conf.eth0.rp_filter", "1"), ("net.ipv4.conf.all.rp_filter", "1")])?;
-    // The agent checks this with every change of routes.
+    // The agent repeats this check whenever the routes change.
     host.netns().ip("route add 10.66.0.0/16 via 10.88.0.1")?;
     lab.wait_until("the strict check is told", PATIENCE, warned)?;
     host.netns().ip("route replace default via 192.0.2.1")?;
     lab.wait_until("it is over", PATIENCE, || Ok(!warned()?))?;
 
-    // A program announces the address by another device, which the rules stop as well.
+    // The rules also block ARP packets that a program causes to be sent from the VIP on another interface.
     let host = lab.host(1);
     let tap = Capture::start(router, "eth2")?;
     let vip = addr::VIP4.to_string();
     lab.wait_until("the guard has something to stop", PATIENCE, || {
-        // The agent restores the setting within a second, which may be before the question.
+        // The agent restores the sysctl within a second, possibly before the ARP request is sent, so set it on every
+        // attempt.
         host.netns().sysctl(&[("net.ipv4.conf.all.arp_announce", "0")])?;
         host.netns().ip("neigh flush all")?;
         let _ = host.netns().command("ping").args(["-c", "1", "-W", "1", "-I", &vip, "10.88.0.1"]).output();
@@ -287,7 +288,7 @@ fn a_reply_that_leaves_by_another_device_says_nothing_about_the_address() -> Res
 
 #[test]
 #[ignore = "needs root"]
-fn settings_for_all_devices_that_are_in_the_way_go_to_each_device() -> Result<()> {
+fn conflicting_global_sysctls_are_moved_to_each_interface() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease("3s"))?;
     let path = |device: &str, name: &str| format!("net.ipv4.conf.{device}.{name}");
     let read = |host: &Host, device: &str, name: &str| -> Result<u32> {

@@ -1,5 +1,5 @@
-//! The secret changes in a running cluster: no number is lost, no connection breaks, no client changes hosts; and the hosts name
-//! one that missed the change.
+//! Tests secret rotation in a running cluster. No request is lost, no connection breaks and no client moves. The hosts
+//! report any host that missed the rotation.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,10 +15,10 @@ use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const CALM: Duration = Duration::from_millis(500);
-/// Load of the clients: a number from each, twenty times a second.
+/// Client load in which each client sends twenty numbered requests per second.
 const NUMBERS: numbered::Load = numbered::Load { v4: 50, v6: 50, every: Duration::from_millis(50) };
 
-/// Returns a plan whose hosts survive a standstill of a second or two.
+/// Returns a plan with a lease long enough to survive a stall of a second or two.
 fn patient(hosts: u8) -> Plan {
     Plan::hosts(hosts).lease("3s")
 }
@@ -27,7 +27,7 @@ fn secret_of(host: &Host) -> Result<String> {
     fs::read_to_string(host.dir().join("secret.key")).context("no secret")
 }
 
-/// Runs `onemac keygen` with this option on a host's secret, as its operator types it.
+/// Runs `onemac keygen` with the given option on a host's secret file, as an operator would.
 fn keygen(host: &Host, option: &str) -> Result<String> {
     let file = host.dir().join("secret.key").display().to_string();
     run(&host.program()?.display().to_string(), &["keygen", option, &file])
@@ -67,7 +67,7 @@ fn warnings(host: &Host) -> Result<String> {
     Ok(host.status()?["warnings"].to_string())
 }
 
-/// Waits until each of these hosts has a warning with these words.
+/// Waits until each of the given hosts shows warnings that contain all the given strings.
 fn wait_warned<'a>(lab: &Lab, hosts: impl IntoIterator<Item = &'a Host>, words: &[&str]) -> Result<()> {
     for host in hosts {
         lab.wait_until(&format!("{} says {words:?}", host.name()), PATIENCE, || {
@@ -78,7 +78,7 @@ fn wait_warned<'a>(lab: &Lab, hosts: impl IntoIterator<Item = &'a Host>, words: 
     Ok(())
 }
 
-/// Waits until no host warns of a change that is under way.
+/// Waits until no host warns of a rotation in progress.
 fn wait_done(lab: &Lab, hosts: &[Host]) -> Result<()> {
     for host in hosts {
         let what = format!("{} says no more of a change", host.name());
@@ -87,14 +87,14 @@ fn wait_done(lab: &Lab, hosts: &[Host]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the owner of each slice, and the incarnation of each host.
+/// Returns the owner of each slice and the incarnation of each host.
 fn owners(lab: &Lab) -> Result<(Value, BTreeMap<String, u64>)> {
     let slices = lab.host(1).onemac(&["slices", "--json"])?;
     let lives = lab.hosts().iter().map(|host| Ok((host.name(), host.incarnation()?)));
     Ok((serde_json::from_str(&slices.stdout)?, lives.collect::<Result<_>>()?))
 }
 
-/// Returns the slices of some clients.
+/// Returns the slice and owner for a few sample clients.
 fn slices(lab: &Lab, host: &Host) -> Result<Vec<(Value, Value)>> {
     let clients = ["198.18.0.1", "198.18.0.77", "198.18.3.9", "2001:db8:100::1", "2001:db8:100::42"];
     let slice = |client: &&str| {
@@ -106,10 +106,11 @@ fn slices(lab: &Lab, host: &Host) -> Result<Vec<(Value, Value)>> {
     clients.iter().map(slice).collect()
 }
 
-/// The old secret may be known to a stranger, so no host may accept it any more: each starts anew with another one.
+/// The old secret may be compromised, so no host may accept it any longer. Each host is restarted with only the new
+/// one.
 #[test]
 #[ignore = "needs root"]
-fn two_secrets_never_serve_beside_each_other() -> Result<()> {
+fn hosts_with_different_secrets_never_serve_together() -> Result<()> {
     let lab = Lab::build(&patient(3))?;
     lab.start_agents()?;
     lab.wait_settled()?;
@@ -122,7 +123,7 @@ fn two_secrets_never_serve_beside_each_other() -> Result<()> {
         start_anew(host)?;
         wait_warned(&lab, [host], &["using a different cluster secret"])?;
     }
-    // Longer than any host listens.
+    // Wait longer than any host listens for peers at startup.
     sleep(Duration::from_secs(10));
     let owned = lab.hosts().iter().map(|host| owned_slices(&host.status()?)).collect::<Result<Vec<_>>>()?;
     ensure!(owned == [0, 0, 1024], "{owned:?}");
@@ -132,13 +133,13 @@ fn two_secrets_never_serve_beside_each_other() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn nobody_notices() -> Result<()> {
+fn rotation_does_not_affect_clients() -> Result<()> {
     let lab = Lab::build(&patient(4))?;
     lab.start_responders()?;
     lab.start_echoes()?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    // Machines that have not met yet lose the first packets between them.
+    // Warm up first, because the first packets are lost while the machines resolve each other's addresses.
     let started = Instant::now();
     let first = Clients::start(lab.clients(), NUMBERS)?;
     lab.wait_until("every client is served", PATIENCE, || Ok(first.all_answered_since(started)))?;
@@ -152,7 +153,7 @@ fn nobody_notices() -> Result<()> {
     let old = accepts(lab.host(1))?;
     ensure!(old.len() == 1, "{old:?}");
 
-    // The new secret is added on one host, and comes to the others one after the other.
+    // Add the new secret on one host, then copy it to the others one at a time.
     let said = keygen(lab.host(1), "--add")?;
     ensure!(said.contains("onemac reload") && said.contains("--drop"), "{said}");
     let mut both = Vec::new();
@@ -179,7 +180,7 @@ fn nobody_notices() -> Result<()> {
     let heard = lab.host(2).status()?["hosts"][2]["secret"].clone();
     ensure!(heard == new.as_str(), "h3 is heard by {heard} and not by {new}");
 
-    // The old one is removed in the same way.
+    // Remove the old secret in the same way.
     keygen(lab.host(3), "--drop")?;
     for number in [3, 1, 4, 2] {
         if number != 3 {
@@ -200,8 +201,8 @@ fn nobody_notices() -> Result<()> {
     ensure!(report.lost() == 0 && report.alive == 0 && report.sent == report.answered, "{report}");
     let results = clients.stop()?;
     results.ensure_never_twice("a change of the secret")?;
-    // One lost number in ten thousand is forgiven: seen once in some twenty runs, with another lab beside it, for an unknown
-    // reason.
+    // Tolerate one lost request in ten thousand. A loss was seen once in about twenty runs, while another lab was
+    // running, and its cause is unknown.
     ensure!(
         results.lost() * 10_000 <= results.sent(),
         "{} of {} numbers were lost",
@@ -213,8 +214,8 @@ fn nobody_notices() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn what_would_cut_a_host_off_is_refused_and_changes_nothing() -> Result<()> {
-    // A killed agent must be started, and its reports must arrive, within a lease.
+fn rejects_secret_change_that_would_isolate_host() -> Result<()> {
+    // The lease must be long enough for a killed agent to restart and for its reports to arrive.
     let lab = Lab::build(&Plan::hosts(3).lease("10s"))?;
     lab.start_agents()?;
     lab.wait_settled()?;
@@ -222,13 +223,13 @@ fn what_would_cut_a_host_off_is_refused_and_changes_nothing() -> Result<()> {
     let plain = secret_of(first)?;
     let before = owners(&lab)?;
 
-    // Bad files: the errors name their lines.
+    // Errors for invalid files include the line numbers.
     let other = "ab".repeat(32);
     for (wrong, words) in [
         ("xyz".to_owned(), &["secret.key", "line 1", "64 hex digits"][..]),
         (format!("{plain}{other}"), &["line 2", "second secret", "seed", "keygen --add"]),
         (format!("{plain}{plain}"), &["lines 1 and 2", "same secret"]),
-        // Another secret alone is another seed.
+        // Replacing the only secret would change the seed.
         (other.clone(), &["seed", "nothing was changed"]),
     ] {
         first.write_secret(&wrong, 0o600)?;
@@ -239,7 +240,7 @@ fn what_would_cut_a_host_off_is_refused_and_changes_nothing() -> Result<()> {
     first.write_secret(plain.trim(), 0o600)?;
     ensure!(reload(first)?.stdout.contains("has not changed"));
 
-    // Too early: the others do not have the new secret yet.
+    // Dropping the old secret is refused while the other hosts do not have the new one.
     keygen(first, "--add")?;
     ensure!(keygen(first, "--add").is_err(), "a third secret was added");
     reload(first)?;
@@ -250,15 +251,15 @@ fn what_would_cut_a_host_off_is_refused_and_changes_nothing() -> Result<()> {
     ensure!(accepts(first)?.len() == 2, "{:?}", accepts(first)?);
     let new = accepts(first)?[0].clone();
 
-    // Two operators begin on two hosts, as happens at night: these still hear each other with the old secret, and each reports
-    // the change.
+    // Two operators start a rotation on different hosts at the same time. The hosts can still communicate with the old
+    // secret, and each reports its rotation.
     keygen(second, "--add")?;
     reload(second)?;
     wait_warned(&lab, [first], &[&format!("{new} has not been loaded on h2, h3")])?;
     keygen(second, "--drop")?;
     ensure_refused(second, &["cut this host off from h1, h3"])?;
 
-    // In the middle of the change one program is restarted, and one crashes.
+    // In the middle of the rotation, one agent is restarted and another crashes.
     let alone = secret_of(first)?;
     first.write_secret(&format!("{alone}{plain}"), 0o600)?;
     copy(first, second)?;
@@ -287,7 +288,7 @@ fn what_would_cut_a_host_off_is_refused_and_changes_nothing() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_host_that_missed_it_is_a_stranger_until_it_has_the_file() -> Result<()> {
+fn host_that_missed_rotation_is_excluded_until_updated() -> Result<()> {
     let lab = Lab::build(&patient(4))?;
     lab.start_agents()?;
     lab.wait_settled()?;
@@ -304,7 +305,7 @@ fn a_host_that_missed_it_is_a_stranger_until_it_has_the_file() -> Result<()> {
         reload(host)?;
     }
     wait_warned(&lab, others, &["all running hosts use", "copy it to h4 (currently down)"])?;
-    // As long as both secrets are accepted, a host with the old file can join and hears all others.
+    // While both secrets are accepted, a host with the old file can join and receive messages from all the others.
     late.start_agent()?;
     lab.wait_settled()?;
     wait_warned(&lab, others, &["has not been loaded on h4"])?;
@@ -326,7 +327,7 @@ fn a_host_that_missed_it_is_a_stranger_until_it_has_the_file() -> Result<()> {
     ensure!(owned_slices(&late.status()?)? == 0);
     let served: u64 = others.iter().map(|host| owned_slices(&host.status()?)).sum::<Result<u64>>()?;
     ensure!(served == 1024, "the rest serve {served} slices");
-    // The wrong seed does not pass for the right secret.
+    // The right secret with the wrong seed is not accepted.
     let new = secret_of(lab.host(1))?;
     let seedless = new.lines().last().context("an empty file")?.to_owned();
     late.write_secret(&seedless, 0o600)?;

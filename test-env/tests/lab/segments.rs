@@ -1,4 +1,5 @@
-//! Two segments on the same hosts, each with a cluster of its own: the unnamed agent on eth0, the instance `dmz` on eth1.
+//! Tests two segments on the same hosts, each with its own cluster. The default agent uses eth0, and the `dmz` instance
+//! uses eth1.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -30,7 +31,7 @@ services: [{ name: app, ports: [7000], protocols: [tcp, udp], track: sessions }]
 
 struct Segments {
     _servers: Vec<Server>,
-    /// Machine of the second segment's clients.
+    /// The client machine on the second segment.
     clients: Netns,
     lab: Lab,
 }
@@ -71,7 +72,8 @@ impl Segments {
         self.lab.wait_until(&format!("dmz is served by {hosts:?}"), PATIENCE, all).map(drop)
     }
 
-    /// Both hosts serve the first segment, at the first attempt, and their agents have had nothing to repair or to warn of.
+    /// Checks that both hosts serve the first segment on the first attempt, and that their agents have made no repairs
+    /// and have no warnings.
     fn first_is_untouched(&self, when: &str) -> Result<()> {
         let (clients, vips) =
             ([client_v4(12), client_v6(12)].concat(), [addr::VIP4.into(), addr::VIP6.into()]);
@@ -102,14 +104,14 @@ fn ensure_quiet(status: &Value, events: &str) -> Result<()> {
     Ok(())
 }
 
-/// Local programs reach the VIP through the agent's route, and not from the VIP itself.
+/// Checks that local clients reach the VIP through the agent's route, without using the VIP as their source address.
 fn ensure_own_programs_ask(host: &Host, vip: IpAddr) -> Result<()> {
     let route = host.netns().ip(&format!("route get {vip}"))?;
     ensure!(route.contains("mtu") && !route.contains(&format!("src {vip} ")), "{route}");
     fetch_tcp(host.netns(), [0; 4].into(), (vip, PORT).into(), 10, ANSWER).map(drop)
 }
 
-/// Runs a command for an instance; returns its exit code and all that it printed.
+/// Runs a command for an instance, and returns its exit code and combined output.
 fn onemac(host: &Host, instance: &str, arguments: &str) -> Result<(Option<i32>, String)> {
     let mut command = host.netns().command("timeout");
     command.args(["-k", "1", "30"]).arg(host.program()?).args(arguments.split(' ')).current_dir(host.dir());
@@ -138,7 +140,7 @@ fn stop(mut agent: Process) -> Result<()> {
     Ok(())
 }
 
-/// Fails unless the host has nothing left of any agent, and all else as before.
+/// Fails unless all traces of the agents are gone and everything else is unchanged.
 fn ensure_restored(host: &Host, before: &Snapshot) -> Result<()> {
     let left = host.netns().ip("link show")? + &host.netns().run("nft", &["list", "tables"])?;
     ensure!(!left.contains("onemac"), "{left}");
@@ -147,12 +149,12 @@ fn ensure_restored(host: &Host, before: &Snapshot) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn what_happens_to_one_segment_leaves_the_other_alone() -> Result<()> {
+fn segments_are_independent() -> Result<()> {
     let segments = Segments::build()?;
     let lab = &segments.lab;
     let (h1, h2) = (lab.host(1), lab.host(2));
     let before = [Snapshot::take(h1.netns())?, Snapshot::take(h2.netns())?];
-    // The instance comes first, so it is the one that changes the machine's settings.
+    // Start the named instance first, so that it is the one that changes the machine-wide settings.
     let (mut dmz1, dmz2) = (start_dmz(h1)?, start_dmz(h2)?);
     segments.dmz_is_served_by(&["h1", "h2"])?;
     lab.start_agents()?;
@@ -163,7 +165,7 @@ fn what_happens_to_one_segment_leaves_the_other_alone() -> Result<()> {
     let counted = r#"onemac_packets_total{cluster="dmz",service="app",outcome="accepted"}"#;
     ensure!(dmz(h1, "metrics")?.contains(counted), "the counters are those of the instance's tables");
 
-    // A connection and a session stay through a drain, though the other agent's rules know no sessions.
+    // A connection and a UDP session survive a drain, even though the other agent's rules do not track sessions.
     let to: SocketAddr = (DMZ_VIPS[0].parse::<IpAddr>()?, PORT).into();
     let client: IpAddr = "198.51.100.100".parse()?;
     let (stream, session) =
@@ -205,7 +207,7 @@ fn what_happens_to_one_segment_leaves_the_other_alone() -> Result<()> {
     segments.dmz_is_served_by(&["h1", "h2"])?;
     segments.first_is_untouched("after a new start")?;
 
-    // The other way round.
+    // Now do the reverse: stop the default agents and check that the instance is unaffected.
     h1.kill_agent();
     ensure!(h1.onemac(&["clean"])?.code == 0);
     ensure!(h2.stop_agent()?.success());
@@ -215,7 +217,7 @@ fn what_happens_to_one_segment_leaves_the_other_alone() -> Result<()> {
         ensure_own_programs_ask(host, to.ip())?;
     }
 
-    // The last agent of a host restores what all have changed: by a clean, and by its own end.
+    // The last agent on a host restores everything that any agent changed, whether through `clean` or a normal exit.
     drop(dmz1);
     dmz(h1, "clean")?;
     ensure_restored(h1, &before[0])?;
@@ -223,14 +225,14 @@ fn what_happens_to_one_segment_leaves_the_other_alone() -> Result<()> {
     lab.wait_until("h2 is restored", PATIENCE, || ensure_restored(h2, &before[1]).map(|()| true)).map(drop)
 }
 
-/// As at a boot and at a shutdown.
+/// This is what happens at boot and at shutdown.
 #[test]
 #[ignore = "needs root"]
-fn agents_that_start_and_end_at_the_same_moment_restore_everything() -> Result<()> {
+fn concurrent_start_and_stop_restores_host_state() -> Result<()> {
     let segments = Segments::build()?;
     let (lab, host) = (&segments.lab, segments.lab.host(1));
     let before = Snapshot::take(host.netns())?;
-    // An agent that leaves would wait for the sessions to end.
+    // Disable session tracking, because a leaving agent would wait for the sessions to expire.
     fs::write(host.dir().join("dmz.yaml"), DMZ.replace(", track: sessions", ""))?;
     fs::copy(host.dir().join("dmz.yaml"), lab.host(2).dir().join("dmz.yaml"))?;
     lab.host(2).start_agent()?;
@@ -252,7 +254,7 @@ fn agents_that_start_and_end_at_the_same_moment_restore_everything() -> Result<(
 
 #[test]
 #[ignore = "needs root"]
-fn agents_that_would_collide_are_refused() -> Result<()> {
+fn rejects_conflicting_instances() -> Result<()> {
     let segments = Segments::build()?;
     let (lab, host) = (&segments.lab, segments.lab.host(1));
     lab.start_agents()?;

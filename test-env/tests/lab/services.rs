@@ -1,4 +1,4 @@
-//! Services by port: each has its own division of slices, and only those with connections cost conntrack.
+//! Tests port-based services. Each has its own slice assignment, and only connection-oriented ones use conntrack.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -36,7 +36,7 @@ fn owner(host: &Host, client: Ipv4Addr, service: &str) -> Result<String> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_drained_service_leaves_a_host_and_the_others_stay() -> Result<()> {
+fn draining_one_service_does_not_move_others() -> Result<()> {
     let mut plan = Plan::hosts(3).lease("3s");
     plan.definition.more =
         "services:\n  - { name: dns, ports: [53], protocols: [udp, tcp] }\n  - { name: echo, ports: [7000-7010] }\n"
@@ -56,7 +56,7 @@ fn a_drained_service_leaves_a_host_and_the_others_stay() -> Result<()> {
             && whole("echo")? == 1024
             && whole("default")? == 1024)
     })?;
-    // Slices with the same number have an owner for each service.
+    // The same slice number can have a different owner in each service.
     let clients: Vec<Ipv4Addr> = (1..=60).map(|i| Ipv4Addr::new(198, 18, 0, i)).collect();
     let differ = clients
         .iter()
@@ -78,7 +78,7 @@ fn a_drained_service_leaves_a_host_and_the_others_stay() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn services_of_udp_alone_leave_conntrack_alone() -> Result<()> {
+fn udp_only_services_bypass_conntrack() -> Result<()> {
     let mut plan = Plan::hosts(2);
     plan.definition.more = "services:\n  - { name: dns, ports: [53], protocols: [udp] }\n".into();
     let lab = Lab::build(&plan)?;
@@ -97,7 +97,7 @@ fn services_of_udp_alone_leave_conntrack_alone() -> Result<()> {
     Ok(())
 }
 
-/// Builds a cluster of three with one service of this affinity.
+/// Builds a three-host cluster with one service that has the given affinity.
 fn with_affinity(affinity: &str) -> Result<Lab> {
     let mut plan = Plan::hosts(3).lease("3s");
     plan.definition.more =
@@ -115,9 +115,9 @@ fn with_affinity(affinity: &str) -> Result<Lab> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_network_of_clients_has_one_host() -> Result<()> {
+fn network_affinity_maps_subnet_to_one_host() -> Result<()> {
     let lab = with_affinity("network")?;
-    // All clients are of one /24 and of one /64.
+    // All clients are in the same /24 or the same /64.
     let prober = Prober::new(lab.clients(), 60, 60);
     for log in [prober.udp()?, prober.tcp()?] {
         log.ensure_once("one network")?;
@@ -135,7 +135,7 @@ fn a_network_of_clients_has_one_host() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn the_ports_of_one_client_are_shared() -> Result<()> {
+fn client_port_affinity_spreads_one_client() -> Result<()> {
     let lab = with_affinity("client-port")?;
     let one = vec![IpAddr::V4(Ipv4Addr::new(198, 18, 0, 7)); 90];
     let prober = Prober::at(lab.clients(), one);
@@ -143,14 +143,15 @@ fn the_ports_of_one_client_are_shared() -> Result<()> {
         log.ensure_once("one client, many ports")?;
         ensure!(log.shares().len() == 3, "{:?}", log.shares());
     }
-    // Without the port the slice is unknown.
+    // The slice cannot be determined without the port.
     let owner =
         |more: &[&str]| lab.host(1).onemac(&[&["owner", "198.18.0.7", "--service", "dns"], more].concat());
     let ended = owner(&[])?;
     ensure!(ended.code == 2 && ended.stderr.contains("--port"), "{ended:?}");
     let ended = owner(&["--port", "4711"])?;
     ensure!(ended.code == 0 && ended.stdout.contains("owned by"), "{ended:?}");
-    // Another affinity would make two owners while hosts change one after the other.
+    // Changing the affinity is refused, because a client could have two owners while the hosts switch over one at a
+    // time.
     let host = lab.host(1);
     let file = std::fs::read_to_string(host.definition_path())?;
     std::fs::write(host.definition_path(), file.replace("client-port", "client"))?;
@@ -159,10 +160,10 @@ fn the_ports_of_one_client_are_shared() -> Result<()> {
     Ok(())
 }
 
-/// A service takes traffic of another one, and gives it back: hosts change one after the other.
+/// A service takes over traffic from another service and later returns it, while the hosts reload one at a time.
 #[test]
 #[ignore = "needs root"]
-fn services_that_come_and_go_break_no_connection_and_answer_nobody_twice() -> Result<()> {
+fn adding_and_removing_services_does_not_disrupt_clients() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease("3s"))?;
     lab.start_nameservers()?;
     lab.start_echoes()?;
@@ -200,10 +201,10 @@ fn services_that_come_and_go_break_no_connection_and_answer_nobody_twice() -> Re
     Ok(())
 }
 
-/// One port, two shared addresses: each has its own hosts.
+/// The same port is served by different hosts on each of two VIPs.
 #[test]
 #[ignore = "needs root"]
-fn a_port_is_served_by_other_hosts_at_another_address() -> Result<()> {
+fn same_port_can_have_different_hosts_per_vip() -> Result<()> {
     const PORT: u16 = 9000;
     let second = Ipv4Addr::new(192, 0, 2, 60);
     let mut plan = Plan::hosts(3).lease("3s");
@@ -242,7 +243,7 @@ fn a_port_is_served_by_other_hosts_at_another_address() -> Result<()> {
     Ok(())
 }
 
-/// The packets without ports that a host gets, each with an answer.
+/// A raw socket on a host that receives ESP packets, which have no ports, and replies to each one.
 struct Tunnel {
     host: String,
     socket: Socket,
@@ -261,22 +262,22 @@ impl Tunnel {
         Ok(socket)
     }
 
-    /// Whether a packet has come from that client.
+    /// Returns whether a packet has arrived, and replies to the given client if so.
     fn has(&self, client: IpAddr) -> bool {
         let got = (&self.socket).read(&mut [0; 100]).is_ok();
         got && self.socket.send_to(&[8; 40], &SocketAddr::new(client, 0).into()).is_ok()
     }
 }
 
-/// IPsec's key exchange and its packets, which have no ports, reach the same host, and stay there when their slice moves.
+/// IPsec's key exchange and its portless ESP packets reach the same host, and stay there when their slice moves.
 #[test]
 #[ignore = "needs root"]
-fn a_protocol_without_ports_goes_with_the_ports_of_its_service() -> Result<()> {
+fn portless_protocol_reaches_same_host_as_its_service() -> Result<()> {
     undisturbed(keys_and_packets_reach_one_host)
 }
 
 fn keys_and_packets_reach_one_host() -> Result<()> {
-    // No query is repeated, so a pause of the machine must not cost a lease.
+    // Queries are not retried, so use a lease that survives a machine stall.
     let mut plan = Plan::hosts(2).lease("3s");
     plan.definition.more =
         "services:\n  - { name: ipsec, ports: [500], protocols: [udp, esp], track: sessions }\n".into();
@@ -288,7 +289,7 @@ fn keys_and_packets_reach_one_host() -> Result<()> {
         Ok(Tunnel { host: host.name(), socket: Tunnel::socket(host.netns(), addr::VIP4.into())? })
     };
     let tunnels = lab.hosts().iter().map(tunnel).collect::<Result<Vec<_>>>()?;
-    // Sends a packet until one arrives; returns the hosts that got it.
+    // Sends packets until one arrives, and returns the hosts that received it.
     let reached = |client: IpAddr| -> Result<Vec<&str>> {
         let (sender, mut hosts) = (Tunnel::socket(lab.clients(), client)?, Vec::new());
         lab.wait_until("a packet to arrive", PATIENCE, || {

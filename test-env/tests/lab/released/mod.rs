@@ -1,8 +1,10 @@
-//! The compatibility contract: commands, flags, JSON keys, metrics and recordings of every release still work.
+//! Tests the compatibility contract: the commands, flags, JSON keys, metrics and recordings of every release must still
+//! work.
 //!
-//! Each directory next to this file was written by that release's binary: 0.1.0 by commit 620b324, and 0.2.0 by commit 103584ba.
-//! For a new release, add it to [`RELEASES`], create its directory, update `test-env/released.txt`, and run
-//! `ONEMAC_BIN=BINARY ONEMAC_WRITE_CONTRACT=VERSION test-env/test released::`. Then delete keys that depend on chance.
+//! Each directory next to this file was written by that release's binary: 0.1.0 by commit 620b324, and 0.2.0 by commit
+//! 103584ba. For a new release, add it to [`RELEASES`], create its directory, update `test-env/released.txt`, and run
+//! `ONEMAC_BIN=BINARY ONEMAC_WRITE_CONTRACT=VERSION test-env/test released::`. Then delete any keys that do not appear
+//! in every run.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -34,7 +36,7 @@ fn check_contract(name: &str, found: &Contract) -> Result<()> {
         let text: String = found.iter().map(|line| format!("{line}\n")).collect();
         fs::write(&file, text).with_context(|| format!("could not write {}", file.display()))?;
     }
-    // A field that had a value in the snapshot may be null at this moment.
+    // A field that had a value in the snapshot may currently be null.
     let is_null = |line: &str| {
         let typed = |path: &str| found.iter().any(|line| line.starts_with(&format!("{path}: ")));
         line.split_once(": ").is_some_and(|(path, _)| found.contains(path) && !typed(path))
@@ -59,13 +61,13 @@ fn help(program: &Path, command: &[String]) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// Collects the flags, with their values and defaults, of a command and of those below it.
+/// Collects the flags of a command and its subcommands, along with their values and defaults.
 fn flags(program: &Path, command: &[String], found: &mut Contract) -> Result<()> {
     let text = help(program, command)?;
     let name = ["onemac".to_owned()].into_iter().chain(command.iter().cloned()).collect::<Vec<_>>().join(" ");
     found.insert(name.clone());
     let usage = text.lines().find_map(|line| line.strip_prefix("Usage: ")).context("no usage")?;
-    // Arguments without a flag. The program's own name is that of its file.
+    // Collect positional arguments. Skip the program name, which depends on the binary's file name.
     let mut words = usage.split_whitespace().skip(1 + command.len()).filter(|word| !word.contains("OPTIONS"));
     while let Some(word) = words.next() {
         match word.starts_with("--") {
@@ -124,7 +126,7 @@ fn keys(path: &str, value: &Value, found: &mut Contract) {
             values.iter().for_each(|value| keys(&format!("{path}[]"), value, found));
             "list"
         }
-        // The key may have a value at another time.
+        // The key may have a value at other times.
         Value::Null => {
             found.insert(path.to_owned());
             return;
@@ -201,7 +203,7 @@ fn collect_keys(host: &Host, found: &mut Contract) -> Result<()> {
         json(host, command)?.iter().for_each(|value| keys(&name.join(" "), value, found));
     }
     for line in host.onemac(&["metrics"])?.stdout.lines().filter(|line| !line.starts_with('#')) {
-        // Names and labels; their values vary.
+        // Record only metric and label names, because the values vary.
         let (name, labels) = line.split_once('{').unwrap_or((line.split(' ').next().unwrap_or_default(), ""));
         found.insert(format!("metric {name}"));
         let names = labels.split("\",").filter_map(|label| label.split_once("=\""));
@@ -210,7 +212,7 @@ fn collect_keys(host: &Host, found: &mut Contract) -> Result<()> {
     Ok(())
 }
 
-/// File with a recording of three seconds, in which a host joins and serves with another one.
+/// Name of the file with a three-second recording, in which a host joins a cluster and serves alongside another host.
 const RECORDING: &str = "recording";
 
 #[test]
