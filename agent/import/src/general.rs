@@ -1,4 +1,4 @@
-//! LVS's global settings: the synchronisation of connections, and timeouts.
+//! Global LVS settings: connection synchronisation and timeouts.
 
 use std::time::Duration;
 
@@ -6,26 +6,27 @@ use onemac_config::{ConnectionSync, Engine, IpvsTimeouts, Service};
 
 use crate::notes::Note;
 
-/// Number of a synchronisation whose source has none.
+/// The sync ID to use if the source does not specify one.
 const ID: u8 = 1;
-/// The longest timeout of a definition.
+/// The longest timeout that a config allows, in seconds.
 const TIMEOUT_MAX: u64 = 480 * 3600;
 
-/// Global settings, each with its line.
+/// Global settings, each with the line where it was found.
 #[derive(Default)]
 pub(crate) struct General {
     sync: Option<(usize, ConnectionSync)>,
     timeouts: Option<(usize, IpvsTimeouts)>,
-    /// The source has no number for the synchronisation.
+    /// Whether the source omits the sync ID.
     without_id: bool,
-    /// Whether the VIPs are clients' default gateway.
+    /// Whether the VIPs are the clients' default gateway.
     pub(crate) router: bool,
     /// Whether forwarded sessions must leave a failed router at once. `cut_connections` does not apply to them.
     pub(crate) cuts_sessions: bool,
 }
 
 impl General {
-    /// Sets the synchronisation on this device. A director has a sending and a receiving daemon, so the file may have both lines.
+    /// Enables connection synchronisation on this interface. A director runs both a sending and a receiving daemon, so
+    /// the file may have a line for each.
     pub(crate) fn synchronise(
         &mut self,
         line: usize,
@@ -54,7 +55,7 @@ impl General {
         self.sync = None;
     }
 
-    /// Sets timeouts in seconds; 0 and `None` leave one as it is.
+    /// Sets the timeouts, in seconds. A value of 0 or `None` leaves that timeout unchanged.
     pub(crate) fn time_out(
         &mut self,
         line: usize,
@@ -76,8 +77,8 @@ impl General {
         self.timeouts = self.timeouts.take().filter(|(_, timeouts)| *timeouts != IpvsTimeouts::default());
     }
 
-    /// Drops the settings that only IPVS uses. With nftables every director finds the same server without synchronisation, and
-    /// has its own timeouts.
+    /// Drops the IPVS-only settings if no service uses IPVS. With nftables, every director picks the same server
+    /// without synchronisation, and different timeouts apply.
     pub(crate) fn settle(
         &mut self,
         services: &[&Service],
@@ -102,7 +103,7 @@ impl General {
         }
     }
 
-    /// The settings as lines of the definition.
+    /// Formats the settings as lines of the config file.
     pub(crate) fn to_yaml(&self) -> String {
         let mut yaml = String::from(if self.router { "router: true\n" } else { "" });
         if self.cuts_sessions {

@@ -1,8 +1,9 @@
-//! The table of ipvsadm, as `ipvsadm -S -n` (`ipvsadm-save`) writes it and as `/etc/ipvsadm.rules` and start scripts have it.
+//! Imports an ipvsadm table, as written by `ipvsadm -S -n` (`ipvsadm-save`) or found in `/etc/ipvsadm.rules` and
+//! startup scripts.
 //!
-//! The lines are commands, so they are carried out in their order on a table of our own. Missing options have ipvsadm's
-//! defaults (scheduler wlc, direct routing, weight 1, persistence of 360 s). A line that ipvsadm would refuse is left out,
-//! with a note.
+//! Each line is a command, so the lines are replayed in order against an in-memory table. Omitted options get ipvsadm's
+//! defaults (scheduler wlc, direct routing, weight 1, persistence of 360 s). A line that ipvsadm would reject is
+//! skipped with a note.
 
 mod arguments;
 
@@ -20,14 +21,14 @@ use crate::words::commands;
 use crate::{Imported, ports};
 use arguments::{Arguments, Command};
 
-/// Persistence for `-p` without a value: `IPVS_SVC_PERSISTENT_TIMEOUT`.
+/// The persistence timeout for `-p` without a value (`IPVS_SVC_PERSISTENT_TIMEOUT`).
 const PERSISTENCE_SECONDS: u64 = 360;
 
-/// Makes a cluster definition of a saved table.
+/// Converts a saved ipvsadm table to a cluster config.
 ///
 /// # Errors
 ///
-/// If no virtual service can be converted, with the reasons.
+/// Returns the reasons if no virtual service can be converted.
 pub fn ipvsadm(text: &str) -> Result<Imported, Faults> {
     if let Some(note) = not_a_table(text) {
         return Err(Faults::one(note));
@@ -63,7 +64,7 @@ pub fn ipvsadm(text: &str) -> Result<Imported, Faults> {
     assemble(Source { program: "ipvsadm", services, general, lost, ..Source::default() })
 }
 
-/// A note for input that is not a list of commands, on how to get one.
+/// If the input is not a plain list of commands, returns a note that explains how to get one.
 fn not_a_table(text: &str) -> Option<Note> {
     let lines = || text.lines().enumerate().map(|(index, line)| (index + 1, line.trim()));
     if let Some((line, _)) = lines().find(|(_, line)| line.starts_with("IP Virtual Server version")) {
@@ -83,15 +84,15 @@ fn not_a_table(text: &str) -> Option<Note> {
 #[derive(Default)]
 struct Table {
     services: Services,
-    /// Names in the file of virtual services that are left out, and their servers with them.
+    /// The skipped virtual services, as named in the file. Their real servers are skipped too.
     refused: HashSet<String>,
     general: General,
     lost: Vec<Note>,
-    /// Commands of other programs: line of the first, and their number.
+    /// The line of the first command other than ipvsadm, and the number of such commands.
     others: Option<(usize, usize)>,
 }
 
-/// Virtual services in the order of the file.
+/// The virtual services in file order.
 #[derive(Default)]
 struct Services {
     all: Vec<Option<Virtual>>,
@@ -124,13 +125,13 @@ impl Services {
 }
 
 impl Table {
-    /// Carries out one command, or adds a note on its fault.
+    /// Executes one command, or adds a note if it is invalid.
     fn take(&mut self, number: usize, words: &[String]) {
-        // In scripts the program's name comes before its arguments, possibly behind another program such as `sudo`.
+        // In scripts, the arguments follow the name `ipvsadm`, which may itself follow a wrapper such as `sudo`.
         let is = |word: &String, name: &str| word.rsplit('/').next() == Some(name);
         let start = words.iter().position(|word| is(word, "ipvsadm")).map(|at| at + 1);
         let is_bare = words.first().is_some_and(|word| word.starts_with('-'));
-        // `chkconfig ipvsadm on` only names the program.
+        // A command such as `chkconfig ipvsadm on` mentions ipvsadm without running it.
         let is_named =
             |at: usize| words.get(at).is_some_and(|word| word.starts_with(|c: char| c.is_ascii_alphabetic()));
         let words = match start.filter(|start| !is_named(*start)) {
@@ -224,7 +225,7 @@ impl Table {
                     ));
                 }
             }
-            // onemac has both daemons or none.
+            // onemac runs either both sync daemons or neither.
             Command::StopDaemon => self.general.stop_synchronising(),
             Command::Restore => {
                 return Err("this command reads the table from another file. Import that file instead".into());
@@ -337,7 +338,7 @@ fn server(number: usize, arguments: &Arguments) -> Result<RealServer, String> {
     Ok(server)
 }
 
-/// `192.0.2.1:80`, `192.0.2.1:http`, `[2001:db8::1]:80`, or an address alone.
+/// Parses `192.0.2.1:80`, `192.0.2.1:http`, `[2001:db8::1]:80` or a bare address.
 fn endpoint(text: &str) -> Result<(IpAddr, Option<u16>), String> {
     if let Ok(address) = text.parse() {
         return Ok((address, None));

@@ -39,10 +39,10 @@ pub struct ConfigFile<'a> {
     pub text: &'a str,
 }
 
-/// What the operator knows and keepalived.conf does not say.
+/// Information from the operator that keepalived.conf does not contain.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options<'a> {
-    /// Import only the VIPs on this interface, as the first node names it.
+    /// Import only the VIPs on this interface, identified by its name on the first node.
     pub interface: Option<&'a str>,
     /// Whether the VIPs are the clients' default gateway.
     pub router: Option<bool>,
@@ -52,16 +52,16 @@ pub struct Options<'a> {
 ///
 /// # Errors
 ///
-/// If nothing in the file can be converted, with the reasons.
+/// Returns the reasons if nothing in the file can be converted.
 pub fn keepalived(text: &str) -> Result<Imported, Faults> {
     keepalived_cluster(&[ConfigFile { name: None, text }], Options::default())
 }
 
-/// Imports the files of a cluster's nodes together. Line numbers in notes run on from one file to the next.
+/// Imports the files of a cluster's nodes together. Line numbers in notes continue from one file to the next.
 ///
 /// # Errors
 ///
-/// If nothing in the files can be converted, or no VIP is on the chosen interface.
+/// Returns an error if nothing in the files can be converted, or if no VIP is on the chosen interface.
 pub fn keepalived_cluster(files: &[ConfigFile<'_>], options: Options<'_>) -> Result<Imported, Faults> {
     if let Some(line) = files.iter().flat_map(|file| file.text.lines()).position(is_of_template) {
         let what =
@@ -121,10 +121,10 @@ fn read_node(text: &str, offset: usize, host: Option<&str>) -> Node {
     Node { name: host.map(str::to_owned), source: reader.source, instances: reader.instances }
 }
 
-/// Whether a line has a placeholder or an instruction of Jinja, ERB, Go or shell templates.
+/// Whether a line contains a Jinja, ERB, Go or shell template placeholder or directive.
 fn is_of_template(line: &str) -> bool {
     let mut line = line.trim_start().split(" #").next().unwrap_or_default().to_owned();
-    // Commands have formats of their own, as in `docker inspect -f {{.State.Running}}`.
+    // Commands may contain their own format strings, as in `docker inspect -f {{.State.Running}}`.
     if ["script", "misc_path", "notify"].iter().any(|keyword| line.starts_with(keyword)) {
         line = line.replace("{{.", "").replace("{{ .", "");
     }
@@ -132,20 +132,20 @@ fn is_of_template(line: &str) -> bool {
         && (["{{", "{%", "<%"].iter().any(|mark| line.contains(mark)) || has_default(&line))
 }
 
-/// Whether a line has a `${NAME:-DEFAULT}`.
+/// Whether a line contains `${NAME:-DEFAULT}`.
 fn has_default(line: &str) -> bool {
     let mut names = line.split("${").skip(1).filter_map(|rest| rest.split('}').next());
     names.any(|name| name.contains(":-"))
 }
 
-/// State of the reader.
+/// The state needed to read one node's configuration.
 struct Reader<'a> {
     source: Source,
     /// Groups of virtual servers, by name.
     groups: HashMap<&'a str, &'a Statement>,
     scripts: HashMap<&'a str, &'a Statement>,
     sync_groups: Vec<&'a Statement>,
-    /// Blocks of the VRRP instances, by name.
+    /// The `vrrp_instance` blocks, by name.
     members: HashMap<&'a str, &'a Statement>,
     instances: Vec<vrrp::Instance>,
     has_virtual_servers: bool,
@@ -155,9 +155,9 @@ struct Reader<'a> {
     has_firewall_rules: bool,
     /// Default VRRP version.
     version: Option<String>,
-    /// Default interface of instances.
+    /// The default interface for instances.
     interface: Option<String>,
-    /// Default user of commands.
+    /// The default user for scripts.
     script_user: Option<String>,
     /// The certificate that SSL_GET presents.
     client_certificate: Option<ClientCertificate>,
@@ -168,12 +168,12 @@ impl Reader<'_> {
         self.source.lost.push(Note::new(statement.line, what));
     }
 
-    /// Asks the operator, at the first place only.
+    /// Adds a note for the operator to review, unless the same note has already been added.
     fn ask_once(&mut self, note: Note) {
         self.source.ask_once(note);
     }
 
-    /// Asks for a shorter timeout if it delays the tries of a check. Both times are in seconds.
+    /// Suggests a shorter timeout if it would make the check run less often. Both durations are in seconds.
     fn ask_for_interval(&mut self, check: &Statement, interval: f64, timeout: f64) {
         if timeout > interval {
             let what = format_args!(
@@ -184,12 +184,13 @@ impl Reader<'_> {
         }
     }
 
-    /// The value; a wrong one is left out, with a note.
+    /// Returns the parsed value, or adds a note and returns `None` if it is invalid.
     fn read<T>(&mut self, statement: &Statement, value: Result<T, String>) -> Option<T> {
         value.map_err(|what| self.lost(statement, what)).ok()
     }
 
-    /// Adds notes on the parts of a block without a counterpart. `kinds` names the groups of keywords that it may have.
+    /// Adds notes for the statements in a block that onemac has no equivalent for. `kinds` names the keyword groups
+    /// that are valid in the block.
     fn review(&mut self, kinds: &[&str], block: &Statement) {
         for statement in &block.block {
             let keyword = statement.keyword();
@@ -219,7 +220,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Adds a note on words behind a setting's value: keepalived ignores them, but the author meant something.
+    /// Adds a note about extra words after a setting's value. keepalived ignores them, but the author probably expected
+    /// them to have an effect.
     fn one_value(&mut self, statement: &Statement) {
         const SETTINGS: &str = "delay_loop lb_algo lvs_sched persistence_timeout persistence_granularity protocol quorum \
                                 hysteresis weight uthreshold lthreshold retry nb_get_retry delay_before_retry connect_timeout \
@@ -279,7 +281,7 @@ impl Reader<'_> {
         }
     }
 
-    /// The user of a command: the one behind its keyword, else the default of the file.
+    /// Returns the user to run a command as: the one in its own `user` statement, or else the file's default.
     fn user(&mut self, own: Option<&Statement>) -> String {
         if let Some(user) = own.and_then(Statement::value).or(self.script_user.as_deref()) {
             return user.to_owned();
@@ -290,7 +292,7 @@ impl Reader<'_> {
         "root".to_owned()
     }
 
-    /// Reads `lvs_sync_daemon INTERFACE [[inst] INSTANCE] [id ID] …`. The default id is that of the VRRP instance.
+    /// Reads `lvs_sync_daemon INTERFACE [[inst] INSTANCE] [id ID] …`. The ID defaults to that of the VRRP instance.
     fn synchronise(&mut self, statement: &Statement, all: &[Statement]) -> Result<(), String> {
         const OPTIONS: [&str; 4] = ["maxlen", "port", "ttl", "group"];
         let interface = statement.value().ok_or("`lvs_sync_daemon` needs an interface")?;
@@ -309,13 +311,13 @@ impl Reader<'_> {
     }
 }
 
-/// The word behind a name in a statement.
+/// Returns the word that follows `name` in a statement.
 fn behind<'a>(statement: &'a Statement, name: &str) -> Option<&'a str> {
     let at = statement.words.iter().skip(1).position(|word| word == name)?;
     statement.word(at + 2)
 }
 
-/// A whole number within bounds.
+/// Parses an integer that must fit in `T`.
 fn number<T: TryFrom<u64>>(text: Option<&str>, keyword: &str) -> Result<T, String> {
     let text = text.ok_or_else(|| format!("`{keyword}` needs a value"))?;
     let number = text.parse::<u64>().ok().and_then(|number| T::try_from(number).ok());
@@ -324,7 +326,7 @@ fn number<T: TryFrom<u64>>(text: Option<&str>, keyword: &str) -> Result<T, Strin
     })
 }
 
-/// Whether a switch is off; one without a value is on, as in keepalived.
+/// Whether a boolean setting is off. As in keepalived, a setting without a value is on.
 fn is_off(statement: &Statement) -> bool {
     matches!(statement.value(), Some("off" | "false" | "no" | "0"))
 }

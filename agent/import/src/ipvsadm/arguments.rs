@@ -1,6 +1,6 @@
-//! The command line of ipvsadm.
+//! Parses ipvsadm command lines.
 
-/// Command of a line.
+/// The operation that a command line performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Command {
     AddService,
@@ -15,7 +15,7 @@ pub(super) enum Command {
     StopDaemon,
     /// Reads commands from another file.
     Restore,
-    /// Only shows or counts.
+    /// A command that only affects output or counters.
     Other,
 }
 
@@ -39,16 +39,16 @@ const COMMANDS: [(&str, &str, Command); 17] = [
     ("v", "version", Command::Other),
 ];
 
-/// Whether an option has a value.
+/// Whether an option takes a value.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Value {
     No,
     Yes,
-    /// The next word, unless it is an option.
+    /// The next word is the value, unless it is an option.
     Maybe,
 }
 
-/// Short name (the long one if there is none), long name, and value.
+/// Each option's short name (or its long name if it has none), its long name, and whether it takes a value.
 const OPTIONS: [(&str, &str, Value); 41] = [
     ("t", "tcp-service", Value::Yes),
     ("u", "udp-service", Value::Yes),
@@ -96,7 +96,7 @@ const OPTIONS: [(&str, &str, Value); 41] = [
 /// A command and its options.
 pub(super) struct Arguments {
     pub(super) command: Command,
-    /// Further words that are no options: three timeouts, or a role.
+    /// Positional arguments: either three timeouts or a sync daemon role.
     pub(super) words: Vec<String>,
     options: Vec<(&'static str, Option<String>)>,
 }
@@ -160,8 +160,8 @@ fn set(command: &mut Option<Command>, found: Command) -> Result<(), String> {
     }
 }
 
-/// Finds an option and takes its value: the text `given` with it, else the next word. Text that stays in `given` is not its
-/// value.
+/// Looks up an option and consumes its value, which is the attached text in `given` or else the next word. Any text
+/// left in `given` is not part of the value.
 fn option<'a>(
     is: impl Fn(&&(&'static str, &'static str, Value)) -> bool,
     word: &str,
@@ -198,7 +198,7 @@ mod tests {
         --sync-maxlen --mcast-interface --mcast-group --mcast-port --mcast-ttl";
 
     #[test]
-    fn the_tables_have_every_option_of_the_manual_and_no_other() {
+    fn option_tables_match_the_manual() {
         let manual: Vec<&str> = MANUAL.split_whitespace().collect();
         let commands = COMMANDS.iter().map(|(short, long, _)| (*short, *long));
         let tables = commands.chain(OPTIONS.iter().map(|(short, long, _)| (*short, *long)));

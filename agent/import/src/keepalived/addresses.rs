@@ -1,11 +1,12 @@
-//! Addresses and address ranges of a virtual_server_group.
+//! Parses the addresses and address ranges of a virtual_server_group.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Maximum number of addresses in a range: far more than a definition allows, and few enough to list.
+/// Maximum number of addresses in a range. This is far more than a config allows, but still few enough to enumerate.
 const MOST: u128 = 4096;
 
-/// One address; `192.0.2.1-10`, `192.0.2.250-192.0.3.5` or `192.0.2.8/29`, or the same for IPv6.
+/// Expands a single address or a range such as `192.0.2.1-10`, `192.0.2.250-192.0.3.5` or `192.0.2.8/29`. IPv6 supports
+/// the same forms.
 pub(super) fn addresses(text: &str) -> Result<Vec<IpAddr>, String> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);
@@ -34,7 +35,7 @@ pub(super) fn addresses(text: &str) -> Result<Vec<IpAddr>, String> {
     Ok((0..=count).map(|n| of_bits(first, bits(first) + n)).collect())
 }
 
-/// The end of a range: a whole address, or only its last part.
+/// Parses the end of a range, which is either a full address or only its last component.
 fn last(first: IpAddr, end: &str) -> Option<IpAddr> {
     if let Ok(last) = end.parse() {
         return Some(last);
@@ -65,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_form_of_a_range_is_written_out() {
+    fn expands_all_range_formats() {
         for (text, count, last) in [
             ("192.0.2.7", 1, "192.0.2.7"),
             ("192.0.2.9-11", 3, "192.0.2.11"),

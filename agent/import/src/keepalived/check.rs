@@ -1,8 +1,8 @@
-//! Checks of real servers.
+//! Converts the health checks of real servers.
 //!
-//! keepalived tries every `delay_loop`, and after a failure `retry` times more before a server counts as unhealthy; then one
-//! success suffices. So `fall` is one more than `retry`, and `rise` is 1. A check inherits missing settings from its real
-//! server, then from the virtual server.
+//! keepalived runs a check every `delay_loop`. After a failure, it retries `retry` times before marking the server
+//! unhealthy, and a single success marks it healthy again. `fall` is therefore `retry` plus one, and `rise` is 1. A
+//! check inherits missing settings from its real server, and then from the virtual server.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -16,7 +16,8 @@ use super::syntax::Statement;
 use super::{Reader, number};
 use crate::lvs::RealServer;
 
-/// Keywords of the checks, each with its default number of retries and the seconds between them, which `delay_loop` limits.
+/// The check keywords, each with its default number of retries and the delay between them in seconds, which is capped
+/// at `delay_loop`.
 const KINDS: [(&str, u32, f64); 7] = [
     ("HTTP_GET", 1, 3.0),
     ("SSL_GET", 1, 3.0),
@@ -26,17 +27,18 @@ const KINDS: [(&str, u32, f64); 7] = [
     ("DNS_CHECK", 3, f64::MAX),
     ("MISC_CHECK", 0, 1.0),
 ];
-/// Default time from one try to the next, in seconds.
+/// Default interval between checks, in seconds.
 const DELAY_LOOP: f64 = 60.0;
-/// Default timeout of a try, in seconds.
+/// Default timeout of a check, in seconds.
 const CONNECT_TIMEOUT: f64 = 5.0;
-/// The longest interval of a check, in seconds.
+/// Maximum check interval, in seconds.
 const INTERVAL_MAX: f64 = 3600.0;
-/// Default statuses of a good answer.
+/// The status codes that count as healthy by default.
 const STATUS: RangeInclusive<u16> = 200..=299;
 
 impl Reader<'_> {
-    /// The check of a real server; if it has several, the first that onemac supports. Its port is set only if the file has one.
+    /// Converts the check of a real server. If it has several, the first one that onemac supports is used. The port is
+    /// only set if the file specifies one.
     pub(super) fn check(
         &mut self,
         real: &Statement,
@@ -78,7 +80,7 @@ impl Reader<'_> {
         }
     }
 
-    /// The port that a check connects to; `None`: the file has none.
+    /// Returns the port that a check connects to, or `None` if the file does not specify one.
     fn port(&mut self, check: &Statement, server: &RealServer) -> Option<u16> {
         // Older files have a `host` block for the address and port of SMTP_CHECK.
         let host = check.all("host").next();
@@ -141,14 +143,15 @@ impl Reader<'_> {
         };
         let (retries, delay) = usual;
         let delay = seconds(inherited(blocks, "delay_before_retry"), delay.min(delay_loop));
-        // HTTP_GET has an older keyword, too.
+        // HTTP_GET also accepts an older keyword.
         let older = check.get("nb_get_retry").filter(|_| check.keyword().ends_with("_GET"));
         let retry = older.or_else(|| inherited(blocks, "retry"));
         let retries = match retry {
             Some(statement) => self.read(statement, number(statement.value(), "retry")).unwrap_or(retries),
             None => retries,
         };
-        // A onemac check has a single interval. The one between retries finds a dead server as soon as keepalived does.
+        // A onemac check has a single interval. Using the retry delay detects a dead server as quickly as keepalived
+        // does.
         let interval = if retries == 0 { delay_loop } else { delay.min(delay_loop) };
         let timeout = timeout.clamp(0.1, INTERVAL_MAX);
         self.ask_for_interval(check, delay_loop, timeout);
@@ -225,7 +228,7 @@ impl Reader<'_> {
             self.lost(more, format_args!("the url {path} is skipped: a check requests only one URL"));
         }
         self.review(&["url"], url);
-        // Several lines add up.
+        // Multiple `status_code` lines accumulate.
         let codes =
             url.all("status_code").flat_map(|codes| codes.words[1..].iter().map(move |code| (codes, code)));
         let mut status: Vec<_> = codes.filter_map(|(codes, code)| self.read(codes, status(code))).collect();
@@ -284,7 +287,7 @@ impl Reader<'_> {
     }
 }
 
-/// `200` or `200-299`.
+/// Parses a status code or range, such as `200` or `200-299`.
 fn status(text: &str) -> Result<RangeInclusive<u16>, String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     match (first.parse(), last.parse()) {
@@ -295,18 +298,19 @@ fn status(text: &str) -> Result<RangeInclusive<u16>, String> {
     }
 }
 
-/// The setting in the innermost of these blocks that has it.
+/// Returns the setting from the innermost of these blocks that has it.
 fn inherited<'a>(blocks: &[&'a Statement], keyword: &str) -> Option<&'a Statement> {
     blocks.iter().find_map(|block| block.get(keyword))
 }
 
-/// The check of all servers of a service, or the checks of each if they differ. `own` is the service's port, if known.
+/// Returns a single check if all servers of a service share it, or one check per server otherwise. `own` is the
+/// service's port, if known.
 pub(super) fn of_servers(
     checks: Vec<(RealServer, Option<Check>)>,
     own: Option<u16>,
 ) -> (Option<Check>, Vec<Option<Check>>) {
     let without_usual_port = |(server, check): (RealServer, Option<Check>)| {
-        // Default port of a check: with NAT the server's, else the service's.
+        // A check defaults to the server's port with NAT, and to the service's port otherwise.
         let port = server.port.filter(|port| *port > 0 && server.method == Method::Nat).or(own);
         check.map(|check| Check { port: check.port.filter(|asked| Some(*asked) != port), ..check })
     };

@@ -1,7 +1,7 @@
-//! Builds one cluster from the nodes, and decides what becomes of each VIP.
+//! Combines the nodes into one cluster and decides how to handle each VIP.
 //!
-//! A cluster has one interface on which clients arrive. A VIP on another interface is the real servers' gateway of a NAT
-//! director, the outer side of a router, or belongs to a second cluster.
+//! A cluster receives client traffic on a single interface. A VIP on any other interface is either the real servers'
+//! gateway on a NAT director, the external side of a router, or part of a second cluster.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -41,7 +41,7 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
         for Candidate { host, instance } in router.iter_mut() {
             let own = instance.vips.iter().find(|vip| addresses.contains(&vip.address));
             let interface = own.and_then(|vip| vip.interface.clone());
-            // onemac always watches the interface on which clients arrive.
+            // onemac always monitors the service interface, so it needs no tracker.
             instance
                 .trackers
                 .retain(|it| !matches!(it.kind, Kind::Interface) || Some(&it.name) != interface.as_ref());
@@ -131,7 +131,7 @@ impl Layout {
         served
     }
 
-    /// With `--interface`, drops the virtual servers of other interfaces.
+    /// If `--interface` was given, drops the virtual servers on other interfaces.
     fn restrict(&self, instances: &[Instance], source: &mut Source) -> Result<(), Faults> {
         if !self.is_explicit {
             return Ok(());
@@ -153,7 +153,7 @@ impl Layout {
             );
             return Err(Faults::one(Note::general(what)));
         };
-        // The agents of one host may gossip on the same address.
+        // Agents on the same host may share a gossip address, so each needs its own port.
         source.port_offset = 1 + place.min(1000) as u16;
         source.services.retain(|it| address(it.target).is_some_and(|address| here.contains(&address)));
         source.asked.push(Note::general(

@@ -5,13 +5,13 @@ use super::syntax::Statement;
 
 use crate::words::words;
 
-/// Program that finds others by name: a definition needs a path.
+/// The binary used to look up commands by name, because a config requires an absolute path.
 const BY_NAME: &str = "/usr/bin/env";
-/// Shell for commands in its syntax; `[[` and `/dev/tcp` need this one.
+/// The shell for commands that use shell syntax. `[[` and `/dev/tcp` require bash.
 const SHELL: &str = "/bin/bash";
 
 impl Reader<'_> {
-    /// The words of the command behind a keyword. `owner` names its block in notes.
+    /// Splits the command in a statement into words. `owner` identifies the enclosing block in notes.
     pub(super) fn command(&mut self, statement: &Statement, text: &str, owner: &str) -> Option<Vec<String>> {
         let words = self.read(statement, command(text).map_err(|what| format!("{owner}: {what}")))?;
         if let Some(directory) = hidden_directory(text) {
@@ -33,7 +33,7 @@ impl Reader<'_> {
     }
 }
 
-/// The first directory in a command that `ProtectHome` or `PrivateTmp` replaces.
+/// Returns the first directory in a command that `ProtectHome` or `PrivateTmp` would hide.
 fn hidden_directory(text: &str) -> Option<&'static str> {
     let mut paths = text.split(|c: char| c.is_whitespace() || "'\"=<>".contains(c));
     paths.find_map(|path| {
@@ -74,12 +74,12 @@ fn command(text: &str) -> Result<Vec<String>, String> {
     Ok(words)
 }
 
-/// A command that succeeds where this one fails, and the other way round.
+/// Wraps a command so that its exit status is inverted.
 pub(super) fn reversed(command: &[String]) -> Vec<String> {
     vec!["/bin/sh".into(), "-c".into(), format!("! {}", for_shell(command))]
 }
 
-/// A command as a shell reads it.
+/// Formats a command as a shell command line, with quoting.
 pub(super) fn for_shell(words: &[String]) -> String {
     words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
 }
@@ -92,8 +92,8 @@ fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', "'\\''"))
 }
 
-/// A command that works for every server instead of the one that it names: a service has a single check, which gets the server's
-/// address from its environment.
+/// Rewrites a command that names a specific server so that it works for any server. A service has a single check, which
+/// gets the server's address from an environment variable.
 pub(super) fn for_any_server(command: Vec<String>, address: &str) -> Vec<String> {
     let (mut script, mut named) = ("exec".to_owned(), false);
     for word in &command {

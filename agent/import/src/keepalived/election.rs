@@ -21,7 +21,8 @@ pub(super) struct Candidate {
     pub(super) instance: Instance,
 }
 
-/// The rules by which `addresses` move between the hosts. `nodes` is the number of hosts whose configuration was read.
+/// Determines the rules by which `addresses` fail over between hosts. `nodes` is the number of hosts whose
+/// configuration was read.
 pub(super) fn holding(
     candidates: &[Candidate],
     addresses: Vec<IpAddr>,
@@ -30,7 +31,7 @@ pub(super) fn holding(
 ) -> Option<Holding> {
     let first = &candidates.first()?.instance;
     let mut ranked: Vec<&Candidate> = candidates.iter().collect();
-    // Among equals the node that starts as master keeps the role; after that, the higher address wins.
+    // With equal priorities, the node that starts as master keeps the role. Otherwise, the higher address wins.
     ranked.sort_by_key(|Candidate { host, instance }| {
         let address = source.directors.get(*host).and_then(|host| host.address);
         Reverse((healthy_priority(instance), instance.starts_as_master, address))
@@ -75,7 +76,7 @@ pub(super) fn holding(
     })
 }
 
-/// The priority while all trackers succeed, before keepalived limits it to its range.
+/// Returns the priority while all trackers succeed, before keepalived clamps it to the valid range.
 fn total_priority(instance: &Instance) -> i32 {
     let bonuses = instance.trackers.iter().filter(|tracker| tracker.is_bonus && !tracker.is_ignored);
     i32::from(instance.priority) + bonuses.map(|tracker| i32::from(tracker.weight)).sum::<i32>()
@@ -85,7 +86,8 @@ fn healthy_priority(instance: &Instance) -> i32 {
     total_priority(instance).min(254).max(instance.priority.into())
 }
 
-/// Says what cannot be known from one node's file. The master of a pair without weights is the one case that is clear.
+/// Returns a note about what cannot be determined from a single node's file. The only unambiguous case is the master of
+/// a pair without weighted trackers.
 fn needs_other_files(instance: &Instance, is_first: bool, hosts: usize) -> Option<Note> {
     let weighted = instance.trackers.iter().find(|tracker| tracker.weight > 0 && !tracker.is_ignored);
     let question = match weighted {
@@ -104,7 +106,8 @@ fn needs_other_files(instance: &Instance, is_first: bool, hosts: usize) -> Optio
     Some(Note::new(instance.line, what))
 }
 
-/// Whether a returning node takes over from a lower one. onemac has one such setting for all hosts of a service.
+/// Whether a recovered node takes over from one with a lower priority. onemac has a single such setting for all hosts
+/// of a service.
 fn preempts(ranked: &[&Candidate], source: &mut Source) -> bool {
     let mut answers = pairs(ranked).map(|(higher, lower)| {
         (higher, higher.preempt && healthy_priority(higher) > healthy_priority(lower))
@@ -121,14 +124,15 @@ fn preempts(ranked: &[&Candidate], source: &mut Source) -> bool {
     preempt
 }
 
-/// Every pair of nodes, the more preferred one first.
+/// Returns every pair of nodes, with the more preferred one first.
 fn pairs<'a>(ranked: &'a [&Candidate]) -> impl Iterator<Item = (&'a Instance, &'a Instance)> {
     ranked.iter().enumerate().flat_map(|(index, higher)| {
         ranked[index + 1..].iter().map(|lower| (&higher.instance, &lower.instance))
     })
 }
 
-/// The trackers of the most preferred node that has any. All hosts run the same check, so differences get a note.
+/// Returns the trackers of the most preferred node that has any. All hosts run the same check, so any differences get a
+/// note.
 fn trackers<'a>(ranked: &[&'a Candidate], source: &mut Source) -> &'a [Tracker] {
     let instances = || ranked.iter().map(|candidate| &candidate.instance);
     let Some(chosen) = instances().find(|instance| !instance.trackers.is_empty()) else { return &[] };
@@ -170,7 +174,8 @@ fn no_failover(tracker: &Tracker, ranked: &[&Candidate], nodes: usize) -> Option
     })
 }
 
-/// A tracker without a weight takes the VIPs even from the last node; one with a weight never does.
+/// Chooses the `all_failed` setting. An unweighted tracker removes the VIPs even from the last node, whereas a weighted
+/// one never does.
 fn all_failed(trackers: &[Tracker], has_delay: bool, source: &mut Source) -> AllFailed {
     let Some(unweighted) = trackers.iter().find(|tracker| tracker.weight == 0) else {
         return AllFailed::Serve;

@@ -1,9 +1,8 @@
-//! Expands keepalived.conf into the lines that its parser sees: without comments, with names replaced by their values, and
-//! with repetitions written out.
+//! Preprocesses keepalived.conf by stripping comments, substituting variables and expanding repetitions.
 //!
-//! `$NAME=VALUE` defines `$NAME` and `${NAME}` for the lines that follow; a value continues after a `\` at the end of a line.
-//! A line that begins with `@HOST` applies only to that host, and one with `@^HOST` to all others. `~SEQ(NAME, FIRST, STEP, LAST)`
-//! and `~LST(NAME, VALUE, …)` repeat the rest of their line.
+//! `$NAME=VALUE` defines `$NAME` and `${NAME}` for the following lines, and a trailing `\` continues the value on the
+//! next line. A line that starts with `@HOST` applies only to that host, and one with `@^HOST` to all others.
+//! `~SEQ(NAME, FIRST, STEP, LAST)` and `~LST(NAME, VALUE, …)` repeat the rest of their line.
 
 use std::collections::HashSet;
 
@@ -12,7 +11,7 @@ use crate::notes::Note;
 /// An expanded line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Line {
-    /// Its line number in the file, from 1.
+    /// The 1-based line number in the file.
     pub(super) number: usize,
 
     pub(super) text: String,
@@ -20,18 +19,18 @@ pub(super) struct Line {
 
 /// Maximum number of lines that one line may expand to; keepalived's own manual has an example of 65,024.
 const LINES_MAX: usize = 100_000;
-/// Longest expanded line, in bytes.
+/// Maximum length of an expanded line, in bytes.
 const LENGTH_MAX: usize = 1 << 14;
-/// Names that keepalived itself defines, with values that are not in the file.
+/// Variables that keepalived predefines, whose values are not in the file.
 const PREDEFINED: [&str; 4] = ["${_PWD}", "${_INSTANCE}", "${_RANDOM", "${_ENV"];
 
-/// A defined name with its value.
+/// A variable and its value.
 struct Definition {
     name: String,
     lines: Vec<String>,
 }
 
-/// The hosts that the conditions of a file name, in order of appearance.
+/// Returns the hosts named in the file's conditions, in order of appearance.
 pub(super) fn hosts(text: &str) -> Vec<String> {
     let mut seen = HashSet::new();
     let names = text
@@ -40,13 +39,13 @@ pub(super) fn hosts(text: &str) -> Vec<String> {
     names.filter(|name| !name.is_empty() && seen.insert(name.clone())).collect()
 }
 
-/// The expanded lines of a file on `host`, with `offset` added to their numbers. Invalid lines are skipped, with a note.
+/// Expands a file as it would be on `host`, adding `offset` to the line numbers. Invalid lines are skipped with a note.
 pub(super) fn expand(text: &str, offset: usize, host: Option<&str>, notes: &mut Vec<Note>) -> Vec<Line> {
     let mut defined = vec![fixed("_HASH", "#"), fixed("_BANG", "!")];
     let mut out = Vec::new();
     let mut source = text.lines().enumerate().map(|(index, line)| (offset + index + 1, uncommented(line)));
     while let Some((number, text)) = source.next() {
-        // A stack: the next line is the last element.
+        // This is a stack, so the next line to process is the last element.
         let mut waiting = vec![Line { number, text }];
         let mut made = 0;
         while let Some(line) = waiting.pop() {
@@ -102,7 +101,7 @@ fn fixed(name: &str, value: &str) -> Definition {
     Definition { name: name.to_owned(), lines: vec![value.to_owned()] }
 }
 
-/// The line without its comment, which begins with `#` or `!` outside of double quotes, and without surrounding blanks.
+/// Strips surrounding whitespace and any comment, which starts with `#` or `!` outside double quotes.
 fn uncommented(line: &str) -> String {
     let (mut out, mut is_quoted) = (String::new(), false);
     let mut chars = line.trim().chars().peekable();
@@ -143,7 +142,8 @@ fn is_name(text: &str) -> bool {
         && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
-/// The lines that result from replacing the first name in this one; `None` if it has no defined name.
+/// Substitutes the first defined variable in a line and returns the resulting lines, or `None` if there is no such
+/// variable.
 fn replaced(line: &Line, defined: &[Definition]) -> Option<Vec<Line>> {
     for (at, _) in line.text.match_indices('$') {
         let rest = &line.text[at + 1..];
@@ -173,7 +173,7 @@ fn replaced(line: &Line, defined: &[Definition]) -> Option<Vec<Line>> {
     None
 }
 
-/// The lines of a repetition: a definition for each value, and the rest of the line.
+/// Expands a repetition. For each value, it emits a variable assignment followed by the rest of the line.
 fn repeated(line: &Line) -> Option<Vec<Line>> {
     let (kind, rest) = line.text.split_once('(')?;
     let (inner, rest) = rest.split_once(')')?;
@@ -219,7 +219,7 @@ fn number(text: &str) -> Option<i64> {
     value.ok().filter(|value| value.abs() <= i64::from(u32::MAX))
 }
 
-/// `a, {b, c}` is `[[a], [b, c]]`.
+/// Splits a list into groups, so that `a, {b, c}` becomes `[[a], [b, c]]`.
 fn groups(text: &str) -> Vec<Vec<&str>> {
     let mut groups = Vec::new();
     let mut rest = text.trim();
@@ -241,7 +241,7 @@ fn groups(text: &str) -> Vec<Vec<&str>> {
 mod tests {
     use super::*;
 
-    /// Each expanded line with its number, as the host `main` sees it.
+    /// Expands the text for the host `main` and prefixes each line with its number.
     fn lines(text: &str) -> Vec<String> {
         let mut notes = Vec::new();
         let lines = expand(text, 0, Some("main"), &mut notes);
@@ -250,12 +250,12 @@ mod tests {
     }
 
     #[test]
-    fn comments_end_lines_but_not_within_quotes() {
+    fn strips_comments_outside_quotes() {
         assert_eq!(lines("! a\n b \"x!y\" # c\nd\\#e!f\n"), ["2:b \"x!y\"", "3:d#e"]);
     }
 
     #[test]
-    fn names_stand_for_their_values_of_that_moment() {
+    fn variables_expand_to_their_current_value() {
         let text = "$NET=10.2.${SUB}\n$SUB=0\n${NET}.1 $SUB\n$SUB=7\n@main x ${NET}.1 $SUBX $UNKNOWN\n";
         assert_eq!(lines(text), ["3:10.2.0.1 0", "5:x 10.2.7.1 $SUBX $UNKNOWN"]);
     }
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn definitions_have_several_lines_and_hold_others() {
+    fn expands_multiline_and_nested_variables() {
         let text = "$V= \\\n server ${N} { \\\n  $M=1 \\\n  port $M \\\n }\n$N=5\n$V\n$N=6\n$V\nlast\n";
         let one = |line: usize, n| {
             [format!("{line}:server {n} {{"), format!("{line}:port 1"), format!("{line}:}}")]
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn repetitions_are_written_out() {
+    fn expands_repetitions() {
         assert_eq!(lines("~SEQ(A, 0, 2) 10.0.$A .1\n"), ["1:10.0.0 .1", "1:10.0.1 .1", "1:10.0.2 .1"]);
         assert_eq!(
             lines("~SEQx(A, 0x90, 0x10, 0xb0) fe80::${A}\n"),
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn what_never_ends_or_is_the_machines_own_is_told() {
+    fn reports_infinite_expansion_and_predefined_variables() {
         for (text, word) in [
             ("$A=${A}${A}\n${A}\n", "without end"),
             ("~SEQ(A)\n", "repetition"),

@@ -1,8 +1,9 @@
 //! Decides whether the VIPs are a default gateway.
 //!
-//! keepalived.conf does not say so, because the kernel forwards whatever arrives. onemac needs `router: true`, and a wrong
-//! guess is an outage either way: without the key the clients' traffic is dropped, and with it a host that does not forward
-//! stops serving. So the operator is asked whenever the file looks like a router's.
+//! keepalived.conf does not record this, because the kernel forwards whatever arrives. onemac needs `router: true`, and
+//! a wrong guess causes an outage either way: without the key, the clients' traffic is dropped, and with it, a host
+//! that does not forward stops serving. The operator is therefore asked whenever the file looks like it belongs to a
+//! router.
 
 use std::net::IpAddr;
 
@@ -14,7 +15,7 @@ use crate::notes::Note;
 /// Words in the name of an instance that suggest a router.
 const NAMES: [&str; 7] = ["gw", "gateway", "router", "lan", "wan", "firewall", "fw"];
 
-/// Sets `router` in `source`. `answer` is the operator's, from `--router` or `--no-router`.
+/// Sets `router` in `source`. `answer` is the operator's choice from `--router` or `--no-router`.
 pub(super) fn decide(
     instances: &[&Instance],
     has_two_sides: bool,
