@@ -28,6 +28,6 @@ pub struct Imported {
     pub placeholders: Vec<Note>,
     /// Settings that were not imported, or that behave differently in onemac.
     pub lost: Vec<Note>,
-    /// Facts that the given files do not reveal, and on which the right config depends.
+    /// Information that the correct config depends on but that the given files do not contain.
     pub unknown: Vec<Note>,
 }

@@ -1,40 +1,40 @@
-//! LVS's virtual services, from any source.
+//! A source-independent model of LVS virtual services.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use onemac_config::{Check, Flag, Keyword, Method, Netmask, Protocol, Scheduler, Tunnel};
 
-/// Target of the clients' packets.
+/// The traffic that a virtual service matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Target {
-    /// A port of an address; port 0 is every port that no other service has.
+    /// An address and port. Port 0 matches every port that no other service uses.
     Address { protocol: Protocol, address: IpAddr, port: u16 },
     /// Packets that a firewall rule has marked.
     Mark { mark: u32, ipv6: bool },
 }
 
-/// One virtual service.
+/// An LVS virtual service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Virtual {
     pub(crate) line: usize,
     /// Name in the source, if any.
     pub(crate) name: Option<String>,
     pub(crate) target: Target,
-    /// Protocol of the packets that have a mark, as far as the source says it.
+    /// The protocol of the marked packets, as far as the source specifies it.
     pub(crate) marked: Protocol,
     pub(crate) scheduler: Scheduler,
     pub(crate) flags: Vec<Flag>,
     pub(crate) persistence: Option<Duration>,
     pub(crate) netmask: Option<Netmask>,
-    /// Sum of weights, and the tolerance in it.
+    /// The required total weight and its hysteresis.
     pub(crate) quorum: (u32, u32),
     pub(crate) sorry: Option<(IpAddr, Option<u16>)>,
     /// Whether a server that fails its check keeps its connections.
     pub(crate) inhibit_on_failure: bool,
     pub(crate) check: Option<Check>,
     pub(crate) servers: Vec<RealServer>,
-    /// Checks of the servers in their order, if they differ.
+    /// The check of each server, in the same order. Empty if all servers share one check.
     pub(crate) checks: Vec<Option<Check>>,
     /// Whether each node is its own only real server, so that the VRRP master serves all clients.
     pub(crate) is_master_only: bool,
@@ -47,7 +47,7 @@ impl Virtual {
             name: None,
             target,
             marked: Protocol::Tcp,
-            // The default of ipvsadm and keepalived.
+            // This is the default in both ipvsadm and keepalived.
             scheduler: Scheduler::Wlc,
             flags: Vec::new(),
             persistence: None,
@@ -63,15 +63,15 @@ impl Virtual {
     }
 }
 
-/// One real server.
+/// An LVS real server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RealServer {
     pub(crate) line: usize,
     pub(crate) address: IpAddr,
-    /// `None` or 0: the service's own.
+    /// The server's port. `None` or 0 means the service's port.
     pub(crate) port: Option<u16>,
     pub(crate) method: Method,
-    /// Kind of the tunnel, for [`Method::Tunnel`].
+    /// The tunnel type, for [`Method::Tunnel`].
     pub(crate) tunnel: Tunnel,
     pub(crate) weight: u32,
     pub(crate) u_threshold: u32,
@@ -85,17 +85,17 @@ impl RealServer {
     }
 }
 
-/// The scheduler of a name; the error names all of them.
+/// Parses a scheduler name. The error message lists the valid names.
 pub(crate) fn scheduler(name: &str) -> Result<Scheduler, String> {
     word(name).ok_or_else(|| format!("`{name}` is not a scheduler; expected one of {}", words::<Scheduler>()))
 }
 
-/// The flag of a name; the error names all of them.
+/// Parses a flag name. The error message lists the valid names.
 pub(crate) fn flag(name: &str) -> Result<Flag, String> {
     word(name).ok_or_else(|| format!("`{name}` is not a scheduler flag; expected one of {}", words::<Flag>()))
 }
 
-/// The kind of tunnel, by its name in ipvsadm and keepalived.
+/// Parses a tunnel type, as named in ipvsadm and keepalived.
 pub(crate) fn tunnel(kind: &str, port: Option<&str>) -> Result<Tunnel, String> {
     match (kind, port) {
         ("ipip", _) => Ok(Tunnel::Ipip),
@@ -109,7 +109,7 @@ pub(crate) fn tunnel(kind: &str, port: Option<&str>) -> Result<Tunnel, String> {
     }
 }
 
-/// Note on the checksum options of tunnels, which have no counterpart.
+/// The note for tunnel checksum options, which onemac does not support.
 pub(crate) const CHECKSUMS: &str =
     "tunnel checksum options are not supported; the tunnel is used without checksums";
 
@@ -121,7 +121,8 @@ fn words<W: Keyword>() -> String {
     W::ALL.iter().map(|word| word.as_str()).collect::<Vec<_>>().join(", ")
 }
 
-/// The netmask of persistence: dotted for IPv4, a length for IPv6. `None` if it covers a single client.
+/// Parses a persistence netmask, which is a dotted mask for IPv4 or a prefix length for IPv6. Returns `None` if it
+/// covers only a single client.
 pub(crate) fn netmask(text: &str) -> Result<Option<Netmask>, String> {
     if let Ok(mask) = text.parse::<Ipv4Addr>() {
         let ones = mask.to_bits().leading_ones();

@@ -1,13 +1,13 @@
-//! Notes on a file: its mistakes, and settings that were not converted.
+//! Notes about errors in the source file and about settings that were not converted.
 
 use std::fmt;
 
-/// A remark on a place of the source.
+/// A note about a location in the source file.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Note {
-    /// The line, from 1; `None`: the whole file.
+    /// The 1-based line number, or `None` if the note applies to the whole file.
     pub line: Option<usize>,
-    /// The fault and its remedy, as a sentence without full stop.
+    /// The problem and how to fix it, without a trailing full stop.
     pub what: String,
 }
 
@@ -20,7 +20,7 @@ impl Note {
         Note { line: None, what: what.to_string() }
     }
 
-    /// The note as `FILE:LINE: what`, as compilers print it.
+    /// Formats the note as `FILE:LINE: what`, like a compiler diagnostic.
     #[must_use]
     pub fn at(&self, file: &str) -> String {
         match self.line {
@@ -30,7 +30,7 @@ impl Note {
     }
 }
 
-/// Mistakes because of which a file cannot be read, at least one.
+/// The errors that prevented a file from being imported. There is at least one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Faults(pub Vec<Note>);
 
@@ -39,7 +39,7 @@ impl Faults {
         Faults(vec![note])
     }
 
-    /// The mistakes, one on each line.
+    /// Formats the errors, one per line.
     #[must_use]
     pub fn at(&self, file: &str) -> String {
         self.0.iter().map(|note| note.at(file)).collect::<Vec<_>>().join("\n")

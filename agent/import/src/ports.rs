@@ -1,4 +1,5 @@
-//! Names of ports: ipvsadm saves these unless it has `-n`, and services are named after them.
+//! Well-known port names. ipvsadm saves ports by name unless `-n` is given, and imported services are named after their
+//! ports.
 
 use onemac_config::Protocol;
 
@@ -52,12 +53,12 @@ const KNOWN: [(&str, u16); 46] = [
     ("memcached", 11211),
 ];
 
-/// The port of a name.
+/// Looks up a port by name.
 pub(crate) fn port(name: &str) -> Option<u16> {
     KNOWN.iter().find(|(known, _)| *known == name).map(|(_, port)| *port)
 }
 
-/// The name of a service on this port.
+/// Returns a name for a service on this port.
 pub(crate) fn service_name(port: u16, protocols: &[Protocol]) -> String {
     if let Some((name, _)) = KNOWN.iter().find(|(_, known)| *known == port) {
         return if *name == "domain" { "dns".to_owned() } else { (*name).to_owned() };

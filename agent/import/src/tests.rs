@@ -11,7 +11,7 @@ fn faults(read: fn(&str) -> Result<Imported, crate::Faults>, text: &str) -> Stri
     read(text).map(|imported| imported.yaml).unwrap_err().at("f")
 }
 
-/// The definition made from a text, and the notes on settings that were not converted.
+/// Imports the text and returns the config, along with the notes about unconverted settings.
 fn read(read: fn(&str) -> Result<Imported, crate::Faults>, text: &str) -> (Definition, String) {
     let Imported { yaml, lost, .. } =
         read(text).unwrap_or_else(|faults| panic!("{}\n{text}", faults.at("f")));
@@ -31,14 +31,15 @@ fn virtual_server(settings: &str, real: &str) -> String {
     )
 }
 
-/// The check made from `real` in the block of a real server, and the notes on settings that were not converted.
+/// Imports a real server whose block contains `real`, and returns its check along with the notes about unconverted
+/// settings.
 fn check(settings: &str, real: &str) -> (Check, String) {
     let (definition, lost) = read(keepalived, &virtual_server(settings, real));
     (backends(&definition.services[0]).check.clone().unwrap(), lost)
 }
 
 #[test]
-fn every_wrong_line_of_a_table_is_told_and_costs_no_other() {
+fn reports_and_skips_invalid_ipvsadm_lines() {
     let wrong = "-A -t 192.0.2.1:80 -s fastest\n\
                 -a -t 192.0.2.9:80 -r 10.0.0.1 -m\n\
                 -A -t www.example.org:80\n\
@@ -53,7 +54,7 @@ fn every_wrong_line_of_a_table_is_told_and_costs_no_other() {
                 --set 900 120\n\
                 --start-daemon master --syncid 300\n\
                 -a -t 192.0.2.1:99 -r 10.0.0.1 -i --tun-type gue\n";
-    // Servers of a virtual service that is left out are left out with it.
+    // The real servers of a skipped virtual service are skipped too.
     let right = "-a -t 192.0.2.1:80 -r 10.0.0.1 -m\n-a --sctp-service 192.0.2.1:84 -r 10.0.0.1 -m\n\
                  -A -t 192.0.2.1:90 -s rr\n-a -t 192.0.2.1:90 -r 10.0.0.1 -g\n";
     let (definition, told) = read(ipvsadm, &format!("{wrong}{right}"));
@@ -81,7 +82,7 @@ fn every_wrong_line_of_a_table_is_told_and_costs_no_other() {
 }
 
 #[test]
-fn what_is_no_table_is_told_in_one_line() {
+fn rejects_unusable_input_with_one_error() {
     let shown = "IP Virtual Server version 1.2.1 (size=4096)\nProt LocalAddress:Port Scheduler Flags\n";
     let script = "#!/bin/sh\nVIP=192.0.2.1\n/sbin/ipvsadm -C\n/sbin/ipvsadm -A -t $VIP:80 -s rr\n";
     for (text, part) in [
@@ -96,7 +97,7 @@ fn what_is_no_table_is_told_in_one_line() {
 }
 
 #[test]
-fn a_start_script_is_read_as_a_shell_reads_it() {
+fn parses_shell_startup_script() {
     let text = "#!/bin/sh\nifconfig eth0:0 192.0.2.1 up\nsudo /sbin/ipvsadm -C && ipvsadm -A -t 192.0.2.1:80 -p \\\n  -s rr\n\
                 ipvsadm -a -t 192.0.2.1:80 -r 10.0.0.1 -g >/dev/null 2>&1; ipvsadm -Ln --timeout\necho done # ipvsadm\n";
     let (definition, told) = read(ipvsadm, text);
@@ -104,9 +105,10 @@ fn a_start_script_is_read_as_a_shell_reads_it() {
     assert!(told.lines().count() == 1 && told.starts_with("f:2: commands other than ipvsadm"), "{told}");
 }
 
-/// A mark's address is not in the table, so it becomes a placeholder, and another service's address is not used for it.
+/// The table does not give the address of a firewall mark service, so it gets a placeholder rather than another
+/// service's address.
 #[test]
-fn a_mark_has_an_address_of_its_own() {
+fn fwmark_service_gets_placeholder_vip() {
     let text = "-A -f 80 -s wlc -p 600\n-a -f 80 -r 192.0.2.31:0 -g\n-A -u 192.0.2.53:53 -s rr\n-a -u 192.0.2.53:53 -r 192.0.2.33:53 -g\n";
     let imported = ipvsadm(text).unwrap();
     assert!(
@@ -121,9 +123,9 @@ fn a_mark_has_an_address_of_its_own() {
     assert_eq!((&definition.services[0].vips, &definition.services[1].vips), (&marked, &dns));
 }
 
-/// In keepalived each real server has a check of its own, which names it, and a quorum counts weights.
+/// In keepalived, each real server has its own check that names the server, and the quorum counts weights.
 #[test]
-fn one_check_asks_each_server_and_a_quorum_counts_weights() {
+fn merges_server_checks_and_imports_weighted_quorum() {
     let server = |last, weight| {
         format!(
             "  real_server 10.0.0.{last} 80 {{\n    weight {weight}\n    MISC_CHECK {{\n      misc_path \"/bin/chk --host=10.0.0.{last}:80 10.0.0.{last}\"\n\
@@ -155,7 +157,7 @@ fn one_check_asks_each_server_and_a_quorum_counts_weights() {
 }
 
 #[test]
-fn a_wrong_value_costs_itself_and_is_told_with_its_line() {
+fn reports_and_skips_invalid_values() {
     let text = "virtual_server 192.0.2.1 eighty {\n}\n\
                 virtual_server 192.0.2.1 80 {\n  lb_algo fastest\n  quorum many\nprotocol TCP\nreal_server 10.0.0 80 {\n}\n  real_server 10.0.0.1 80 {\n weight x\n }\n}\n\
                 virtual_server 192.0.2.1 81 {\n  lb_kind LAN\nprotocol TCP\n  real_server 10.0.0.1 81 {\n  }\n}\n\
@@ -183,7 +185,7 @@ fn a_wrong_value_costs_itself_and_is_told_with_its_line() {
 }
 
 #[test]
-fn of_one_service_twice_the_first_is_taken() {
+fn keeps_first_of_duplicate_services() {
     let twice = virtual_server("", "").repeat(2);
     let (definition, told) = read(keepalived, &twice);
     assert_eq!(definition.services.len(), 1);
@@ -191,7 +193,7 @@ fn of_one_service_twice_the_first_is_taken() {
 }
 
 #[test]
-fn a_flag_by_which_no_client_gets_an_answer_is_left_out() {
+fn drops_ops_flag_with_nat() {
     for (method, works) in [("NAT", false), ("DR", true)] {
         let text = format!(
             "virtual_server 192.0.2.1 53 {{\n protocol UDP\n ops\n lvs_method {method}\n real_server 10.0.0.1 53 {{\n }}\n}}\n"
@@ -203,9 +205,9 @@ fn a_flag_by_which_no_client_gets_an_answer_is_left_out() {
     }
 }
 
-/// keepalived's defaults, from its sources.
+/// The expected defaults are taken from keepalived's source code.
 #[test]
-fn what_is_not_written_is_as_in_keepalived() {
+fn omitted_settings_use_keepalived_defaults() {
     let (definition, told) = read(
         keepalived,
         "virtual_server 192.0.2.1 0 {\nweight 7\nlb_kind DR\nreal_server 10.0.0.1 {\n}\n}\n\
@@ -221,10 +223,10 @@ fn what_is_not_written_is_as_in_keepalived() {
 }
 
 #[test]
-fn a_check_inherits_and_asks_the_port_of_its_server() {
+fn check_inherits_settings_and_server_port() {
     let (check, told) = check("connect_timeout 2\ndelay_loop 9\nretry 2", "TCP_CHECK {\n}");
     assert_eq!((check.timeout.as_secs(), check.fall, check.port, told.as_str()), (2, 3, None, ""));
-    // Direct routing leaves the clients' port alone.
+    // Direct routing does not change the destination port.
     let text = virtual_server("", "TCP_CHECK {\n}").replace("10.0.0.1 80", "10.0.0.1 8080");
     let (definition, told) = read(keepalived, &text);
     let of_servers = backends(&definition.services[0]);
@@ -233,12 +235,12 @@ fn a_check_inherits_and_asks_the_port_of_its_server() {
 }
 
 #[test]
-fn while_all_servers_fail_nobody_gets_clients_but_the_sorry_server() {
+fn all_failed_is_silent_without_sorry_server() {
     for (sorry, all_failed) in [("", AllFailed::Silent), ("sorry_server 10.0.0.9 80", AllFailed::Serve)] {
         let (definition, _) = read(keepalived, &virtual_server(sorry, "TCP_CHECK {\n}"));
         assert_eq!(definition.services[0].all_failed, all_failed);
     }
-    // The same where each server has a check of its own.
+    // The same applies if each server has its own check.
     let two = "TCP_CHECK {\n}\n}\nreal_server 10.0.0.2 80 {\nSMTP_CHECK {\n}";
     let (definition, _) = read(keepalived, &virtual_server("", two));
     assert_eq!(backends(&definition.services[0]).check, None);
@@ -246,7 +248,7 @@ fn while_all_servers_fail_nobody_gets_clients_but_the_sorry_server() {
 }
 
 #[test]
-fn a_template_is_named() {
+fn rejects_unrendered_templates() {
     for text in [
         "# {{ x }}\nvrrp_instance a {\nstate {{ state }}\n}\n",
         "\n!\n{% for vip in vips %}\n",
@@ -258,7 +260,7 @@ fn a_template_is_named() {
 }
 
 #[test]
-fn a_command_runs_as_there_and_its_quotes_are_read() {
+fn misc_check_keeps_user_and_quoting() {
     let misc = |rest: &str| format!("MISC_CHECK {{\nmisc_path '/bin/chk a \"b c\"'\n{rest}\n}}");
     let user = |head: &str, rest: &str| {
         let text = format!("{head}{}", virtual_server("", &misc(rest)));
@@ -279,7 +281,7 @@ fn a_command_runs_as_there_and_its_quotes_are_read() {
 }
 
 #[test]
-fn what_a_check_cannot_do_is_told() {
+fn reports_unsupported_check_settings() {
     for (check_, part) in [
         ("TCP_CHECK {\nbindto 10.0.0.9\n}", "`bindto 10.0.0.9`"),
         ("TCP_CHECK {\nfwmark 7\n}", "`fwmark 7`"),
@@ -322,7 +324,7 @@ fn servers_keep_their_own_checks() {
 }
 
 #[test]
-fn statuses_and_plain_patterns_are_demanded() {
+fn imports_status_codes_and_literal_patterns() {
     let http = |url: &str| match check("", &format!("HTTP_GET {{\nurl {{\npath /a\n{url}\n}}\n}}")).0.kind {
         CheckKind::Http { status, body, digest, .. } => (status, body.or(digest)),
         other => panic!("{other:?}"),
@@ -335,18 +337,19 @@ fn statuses_and_plain_patterns_are_demanded() {
 }
 
 #[test]
-fn ranges_of_addresses_are_written_out() {
+fn expands_address_ranges() {
     let text = "virtual_server_group g {\n 192.0.2.9-11 80\n 192.0.2.16/30 80\n 2001:db8::e-10 80\n}\n\
                 virtual_server group g {\nprotocol TCP\n real_server 10.0.0.1 80 {\n }\n}\n";
     let (definition, told) = read(keepalived, text);
     assert_eq!(definition.vips.len(), 10);
     assert_eq!(definition.services[0].vips.len(), 7);
-    // The real server has no address of the other family: one note says that, and one that nothing is left of those services.
+    // The real server has no address in the other family. One note reports that, and another reports that those
+    // services are skipped.
     assert_eq!(told.lines().count(), 2, "{told}");
 }
 
 #[test]
-fn the_address_on_the_servers_side_is_a_gateway() {
+fn vip_on_server_network_becomes_gateway() {
     let instance = |name: &str, device: &str, net: &str, shared: &str| {
         format!(
             "vrrp_instance {name} {{\ninterface {device}\nunicast_src_ip {net}.2\nunicast_peer {{\n{net}.3\n}}\n\
@@ -370,9 +373,9 @@ fn instance(name: &str, settings: &str, address: &str) -> String {
     format!("vrrp_instance {name} {{\ninterface eth0\n{settings}\nvirtual_ipaddress {{\n{address}\n}}\n}}\n")
 }
 
-/// A mark gets the servers' port. If all directors are servers too, each serves its own clients.
+/// A firewall mark service gets its servers' port. If all directors are also real servers, each serves its own clients.
 #[test]
-fn directors_that_are_servers_are_local_and_the_marks_port_is_theirs() {
+fn directors_as_real_servers_become_local() {
     let peers = "unicast_src_ip 192.0.2.14\nunicast_peer {\n192.0.2.15\n}";
     let server = |last, port| {
         format!("real_server 192.0.2.{last} {port} {{\nTCP_CHECK {{\nconnect_port {port}\n}}\n}}\n")
@@ -395,18 +398,18 @@ fn directors_that_are_servers_are_local_and_the_marks_port_is_theirs() {
     }
 }
 
-/// The second mark's own port is unknown, since the first has that of the servers.
+/// The second mark's port is unknown, because the first mark already uses the servers' port.
 #[test]
-fn servers_behind_a_mark_keep_their_port() {
+fn fwmark_servers_keep_their_port() {
     let text = "-A -f 1\n-a -f 1 -r 10.0.0.1:80 -m\n-A -f 2\n-a -f 2 -r 10.0.0.2:80 -m\n";
     let (definition, _) = read(ipvsadm, text);
     let ports: Vec<_> = definition.services.iter().map(|s| (s.mode, backends(s).servers[0].port)).collect();
     assert_eq!(ports, [(Mode::Shared, None), (Mode::Off, Some(80))]);
 }
 
-/// A mark may be that of UDP's packets, whatever the virtual server says.
+/// A firewall mark may apply to UDP packets as well as to TCP packets.
 #[test]
-fn a_marks_packets_have_the_protocol_of_its_virtual_server() {
+fn fwmark_service_uses_virtual_server_protocol() {
     for (written, protocol) in [("UDP", Protocol::Udp), ("TCP", Protocol::Tcp)] {
         let text = format!(
             "virtual_server fwmark 3 {{\nprotocol {written}\nops\nlb_kind DR\nreal_server 10.0.0.1 53 {{\n}}\n}}\n"
@@ -419,7 +422,7 @@ fn a_marks_packets_have_the_protocol_of_its_virtual_server() {
 }
 
 #[test]
-fn a_flag_that_keepalived_ignores_is_not_carried_over() {
+fn drops_flags_that_keepalived_ignores() {
     for (written, flags, notes) in [
         ("lb_algo mh\nsh-fallback", 0, 1),
         ("sh-port\nlb_algo sh", 0, 1),
@@ -434,7 +437,7 @@ fn a_flag_that_keepalived_ignores_is_not_carried_over() {
 }
 
 #[test]
-fn a_command_that_only_names_the_program_is_none_of_its_own() {
+fn skips_commands_that_only_mention_ipvsadm() {
     let table = "-A -t 192.0.2.1:80\n-a -t 192.0.2.1:80 -r 10.0.0.1\n";
     let (_, told) = read(ipvsadm, &format!("{table}chkconfig ipvsadm on\n"));
     assert!(told.lines().count() == 1 && told.starts_with("f:3: commands other than ipvsadm"), "{told}");
@@ -443,14 +446,14 @@ fn a_command_that_only_names_the_program_is_none_of_its_own() {
 }
 
 #[test]
-fn a_file_that_is_not_there_is_asked_for() {
+fn reports_missing_include_file() {
     let text = virtual_server("include web.conf", "");
     let (_, told) = read(keepalived, &text);
     assert!(told.starts_with("f:4: cannot read the included file web.conf"), "{told}");
 }
 
 #[test]
-fn a_dead_server_is_found_as_soon_as_by_keepalived() {
+fn failure_detection_time_matches_keepalived() {
     for (checked, interval, timeout, fall) in [
         ("TCP_CHECK {\nconnect_timeout 2\n}", 2000, 2000, 2),
         ("TCP_CHECK {\nconnect_timeout 2\nretry 3\ndelay_before_retry 3.5\n}", 3500, 2000, 4),
@@ -465,18 +468,18 @@ fn a_dead_server_is_found_as_soon_as_by_keepalived() {
     }
 }
 
-/// A value that only the definition's parser refuses removes the part that contains it.
+/// If the config parser rejects a value that the importer accepted, the part that contains it is dropped.
 #[test]
-fn what_is_printed_is_accepted() {
+fn drops_parts_that_the_parser_rejects() {
     let broken = "HTTP_GET {\nurl {\npath \"no path\"\n}\n}";
     let (definition, told) = read(keepalived, &virtual_server("", broken));
     assert_eq!(backends(&definition.services[0]).check, None);
     assert!(told.starts_with("f:1: the check of the service http had to be dropped: "), "{told}");
 }
 
-/// More services than a cluster can have: the first are converted, and one note covers the rest.
+/// If there are more services than a cluster allows, the first ones are converted and a single note covers the rest.
 #[test]
-fn of_twenty_thousand_services_the_first_are_carried_over() {
+fn truncates_services_beyond_the_limit() {
     let one = |n: u32| {
         let port = n % 60_000 + 1;
         format!(
@@ -491,14 +494,14 @@ fn of_twenty_thousand_services_the_first_are_carried_over() {
 }
 
 #[test]
-fn lines_of_statuses_add_up() {
+fn status_code_lines_accumulate() {
     let (check, told) = check("", "HTTP_GET {\nurl {\npath /\nstatus_code 204\nstatus_code 301-302\n}\n}");
     let CheckKind::Http { status, .. } = check.kind else { panic!("{check:?}") };
     assert_eq!((status, told.as_str()), (vec![204..=204, 301..=302], ""));
 }
 
 #[test]
-fn a_failed_server_keeps_its_connections_only_if_the_file_says_so() {
+fn imports_inhibit_on_failure() {
     for (settings, real, keeps) in [
         ("lb_algo rr", "", false),
         ("lb_algo rr", "inhibit_on_failure", true),
@@ -513,7 +516,7 @@ fn a_failed_server_keeps_its_connections_only_if_the_file_says_so() {
 }
 
 #[test]
-fn a_refused_value_is_told_with_its_place_in_the_source_alone() {
+fn rejected_value_is_reported_at_its_source_line() {
     let (_, told) = read(keepalived, &virtual_server("", "HTTP_GET {\nurl {\npath \"/a b\"\n}\n}"));
     assert!(told.starts_with("f:1: the check of the service http had to be dropped: `path`"), "{told}");
 }

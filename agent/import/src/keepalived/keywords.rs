@@ -1,16 +1,17 @@
-//! Every keyword of keepalived.conf(5), with its treatment.
+//! Lists every keyword of keepalived.conf(5) and how the importer handles it.
 //!
-//! A test compares this table with the list in `tests/keepalived.keywords`. Keywords that the reader of their block converts are
-//! [`Use::Read`]; all others get a note from here, or mean nothing to a cluster without a master.
+//! A test compares this table with the list in `tests/keepalived.keywords`. Keywords that are converted by their
+//! block's reader are marked [`Use::Read`]. All others either get a note from this table or are irrelevant to a cluster
+//! without a master.
 
-/// Treatment of a keyword.
+/// How the importer handles a keyword.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Use {
-    /// The reader of its block converts it, or adds a note.
+    /// The reader for the enclosing block converts it or adds a note.
     Read,
-    /// No counterpart: the note says what happens instead, and what to do.
+    /// onemac has no equivalent. The note explains what happens instead and what to do.
     Unsupported(&'static str),
-    /// Ignored: it makes no difference to clients.
+    /// Ignored, because it makes no difference to clients.
     Irrelevant,
 }
 use Use::{Irrelevant, Read, Unsupported};
@@ -29,14 +30,14 @@ pub(super) const ACCEPTS: &str = "onemac accepts traffic to the VIPs. To block i
 const BODY: &str =
     "not supported. A check can test the status code, and require a literal string with `body`";
 
-/// Block, treatment, and the keywords.
+/// Each row has a block name, the handling, and a space-separated list of keywords.
 const TABLE: &[(&str, Use, &str)] = &[
     (
         "top",
         Read,
         "global_defs vrrp_instance vrrp_sync_group virtual_server virtual_server_group vrrp_script",
     ),
-    // The statements that refer to these get the notes.
+    // Notes are added for the statements that refer to these blocks instead.
     ("top", Irrelevant, "vrrp_track_process vrrp_track_file track_file bfd_instance track_group"),
     ("top", Irrelevant, "garp_group linkbeat_interfaces linkbeat_use_polling interface_up_down_delays"),
     ("top", Irrelevant, "instance use_pid_dir child_wait_time namespace_with_ipsets"),
@@ -70,7 +71,7 @@ const TABLE: &[(&str, Use, &str)] = &[
         Unsupported("run this script from the systemd unit instead (`ExecStartPre=`, `ExecStopPost=`)"),
         "startup_script shutdown_script",
     ),
-    // Process, sockets, logs and files of keepalived itself.
+    // Settings for keepalived's own processes, sockets, logs and files.
     (
         "global_defs",
         Irrelevant,
@@ -151,7 +152,7 @@ const TABLE: &[(&str, Use, &str)] = &[
         Irrelevant,
         "lvs_netlink_monitor_rcv_bufs_force vrrp_rx_bufs_policy vrrp_rx_bufs_multiplier",
     ),
-    // Details of mails and pipes, which have notes of their own.
+    // Details of email and FIFO notifications, whose main keywords already get a note.
     (
         "global_defs",
         Irrelevant,
@@ -163,7 +164,7 @@ const TABLE: &[(&str, Use, &str)] = &[
         "smtp_alert_vrrp smtp_alert_checker no_email_faults no_checker_emails rs_init_notifies",
     ),
     ("global_defs", Irrelevant, "vrrp_notify_priority_changes fifo_write_vrrp_states_on_reload"),
-    // The election, and the announcement of the address.
+    // Master election and gratuitous ARP.
     ("global_defs", Irrelevant, "disable_local_igmp v3_checksum_as_v2 vrrp_mcast_group4 vrrp_mcast_group6"),
     ("global_defs", Irrelevant, "vrrp_garp_master_delay vrrp_garp_master_repeat vrrp_garp_master_refresh"),
     (
@@ -230,7 +231,7 @@ const TABLE: &[(&str, Use, &str)] = &[
     ("vrrp_instance", Irrelevant, "timer_expired_backup thread_timer_expired garp_extra_if vmac_garp_intvl"),
     ("vrrp_instance", Irrelevant, "lower_prio_no_advert higher_prio_send_advert owner_ignore_adverts"),
     ("vrrp_instance", Irrelevant, "kernel_rx_buf_size authentication auth_hmac"),
-    // A weight influences the choice of the master, as a failure does.
+    // A weight affects the election of the master, just as a failure does.
     ("vrrp_script", Read, "script interval timeout rise fall user weight"),
     ("vrrp_script", Irrelevant, "init_fail"),
     (
@@ -276,7 +277,7 @@ const TABLE: &[(&str, Use, &str)] = &[
     ("real_server", Unsupported(EVENTS), "notify_up notify_down smtp_alert"),
     ("real_server", Read, "inhibit_on_failure"),
     ("real_server", Irrelevant, "alpha warmup snmp_name"),
-    // Keywords of all checks, and of all that connect.
+    // Keywords common to all checks, and to all checks that open a connection.
     ("check", Read, "retry delay_before_retry delay_loop"),
     ("check", Irrelevant, "warmup alpha log_all_failures"),
     ("connection", Read, "connect_ip connect_port connect_timeout"),
@@ -297,7 +298,7 @@ const TABLE: &[(&str, Use, &str)] = &[
     ("MISC_CHECK", Read, "misc_path misc_timeout misc_dynamic user"),
 ];
 
-/// Treatment of a keyword in one of these blocks; `None`: they have no such keyword.
+/// Returns how a keyword is handled in these blocks, or `None` if none of them has that keyword.
 pub(super) fn find(blocks: &[&str], keyword: &str) -> Option<Use> {
     let mut rows = TABLE.iter().filter(|(block, ..)| blocks.contains(block));
     rows.find(|(.., keywords)| keywords.split(' ').any(|known| known == keyword)).map(|(_, use_, _)| *use_)
@@ -307,7 +308,7 @@ pub(super) fn find(blocks: &[&str], keyword: &str) -> Option<Use> {
 mod tests {
     use super::*;
 
-    /// Blocks that are noted or ignored as a whole, so that their contents are not read.
+    /// Blocks that are reported or ignored as a whole, so their contents are never read.
     const WHOLE: [&str; 12] = [
         "SSL",
         "bfd_instance",
@@ -324,7 +325,7 @@ mod tests {
     ];
 
     #[test]
-    fn the_table_has_every_keyword_once_and_no_other() {
+    fn table_lists_each_keyword_exactly_once() {
         let list = include_str!("../../tests/keepalived.keywords");
         let mut known = Vec::new();
         for line in list.lines().filter(|line| !line.starts_with('#')) {

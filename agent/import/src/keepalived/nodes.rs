@@ -9,7 +9,7 @@ use super::{ConfigFile, expand, read_node};
 use crate::assemble::{Director, Source};
 use crate::notes::Note;
 
-/// A cluster has no more hosts than this.
+/// Maximum number of hosts in a cluster.
 const MAX_NODES: usize = 256;
 
 /// The configuration as one node sees it.
@@ -45,7 +45,7 @@ pub(super) fn read(files: &[ConfigFile<'_>]) -> Vec<Node> {
     nodes
 }
 
-/// Adds the other nodes' notes to the first node's. A note that an earlier node has too is reported only there.
+/// Appends another node's notes. A note that an earlier node already has is not repeated.
 pub(super) fn merge_notes(all: &mut Vec<Note>, more: Vec<Note>) {
     let known: HashSet<String> = all.iter().map(|note| note.what.clone()).collect();
     all.extend(more.into_iter().filter(|note| !known.contains(&note.what)));
@@ -90,7 +90,7 @@ pub(super) fn virtual_routers(nodes: &[Node], lost: &mut Vec<Note>) -> Vec<Vec<C
     routers
 }
 
-/// The hosts: the nodes in their order, followed by unicast peers whose files were not given.
+/// Returns the hosts: first the nodes in order, then any unicast peers whose files were not provided.
 pub(super) fn hosts(nodes: &[Node], interface: Option<&String>) -> Vec<Director> {
     let lists: Vec<(Option<IpAddr>, Vec<IpAddr>)> =
         nodes.iter().map(|node| addresses(node, interface)).collect();
@@ -99,7 +99,8 @@ pub(super) fn hosts(nodes: &[Node], interface: Option<&String>) -> Vec<Director>
         lists.iter().flat_map(|(_, peers)| peers).copied().filter(|peer| seen.insert(*peer)).collect();
     let mut hosts = Vec::new();
     for (node, (own, peers)) in nodes.iter().zip(&lists) {
-        // Without `unicast_src_ip`, a node has the one address that the others list and it does not.
+        // Without `unicast_src_ip`, a node's address is the only one that the other nodes list as a peer but it does
+        // not.
         let others: Vec<IpAddr> = listed.iter().copied().filter(|it| !peers.contains(it)).collect();
         let inferred = if let [only] = others[..] { Some(only) } else { None };
         hosts.push(Director { name: node.name.clone(), address: own.or(inferred), interface: None });
@@ -113,7 +114,8 @@ pub(super) fn hosts(nodes: &[Node], interface: Option<&String>) -> Vec<Director>
     hosts
 }
 
-/// A node's own address and its peers, all of one family and on one interface. Prefers the client interface, then IPv4.
+/// Returns a node's own address and its peers, all in one family and on one interface. Prefers the service interface,
+/// and then IPv4.
 fn addresses(node: &Node, interface: Option<&String>) -> (Option<IpAddr>, Vec<IpAddr>) {
     let network = |instance: &Instance| {
         let address = instance.source.or(instance.peers.first().copied())?;

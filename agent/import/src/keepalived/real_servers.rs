@@ -57,7 +57,7 @@ pub(super) fn merge(source: &mut Source, others: Vec<Vec<Virtual>>) {
     }
 }
 
-/// Whether each node has itself as the only real server.
+/// Whether each node lists itself as the only real server.
 fn lists_itself(copies: &[(usize, Virtual)], hosts: &[Director]) -> bool {
     let mut seen = HashSet::new();
     copies.iter().all(|(host, service)| {
@@ -66,13 +66,14 @@ fn lists_itself(copies: &[(usize, Virtual)], hosts: &[Director]) -> bool {
         server.address.is_loopback()
             || match hosts.get(*host).and_then(|host| host.address) {
                 Some(own) if own.is_ipv4() == server.address.is_ipv4() => own == server.address,
-                // A different real server in every file has no other plausible meaning.
+                // If every file lists a different real server, there is no other plausible explanation.
                 _ => copies.len() > 1 && is_new,
             }
     })
 }
 
-/// With a single real server, one file does not show whether the other nodes list the same server or themselves.
+/// Returns a note if there is only one real server, because a single file does not show whether the other nodes list
+/// the same server or themselves.
 fn needs_other_files(service: &Virtual, hosts: &[Director]) -> Option<Note> {
     let [server] = service.servers[..] else { return None };
     let address = server.address;
@@ -90,7 +91,8 @@ fn needs_other_files(service: &Virtual, hosts: &[Director]) -> Option<Note> {
     Some(Note::new(server.line, format_args!("the only real server, {address}, {doubt}. {fix}")))
 }
 
-/// The service without what may differ between equivalent files: line numbers, names and the order of real servers.
+/// Normalises a service for comparison by removing what may differ between equivalent files: line numbers, names and
+/// the order of real servers.
 fn comparable(service: &Virtual, is_master_only: bool) -> Virtual {
     let mut service = Virtual { line: 0, name: None, is_master_only, ..service.clone() };
     for server in &mut service.servers {

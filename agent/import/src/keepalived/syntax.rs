@@ -1,4 +1,4 @@
-//! The grammar of keepalived.conf: a statement is a line of words, and a block in braces may belong to it.
+//! Parses the syntax of keepalived.conf. A statement is a line of words, optionally followed by a block in braces.
 
 use super::expand::Line;
 use crate::notes::Note;
@@ -8,7 +8,7 @@ use crate::notes::Note;
 pub(super) struct Statement {
     pub(super) line: usize,
 
-    /// At least one word.
+    /// The words of the statement. There is at least one.
     pub(super) words: Vec<String>,
     pub(super) block: Vec<Statement>,
 }
@@ -27,12 +27,12 @@ impl Statement {
         self.words.get(index).map(String::as_str)
     }
 
-    /// The statements of the block with this keyword.
+    /// Returns all statements in the block that have this keyword.
     pub(super) fn all<'a>(&'a self, keyword: &'a str) -> impl Iterator<Item = &'a Statement> {
         self.block.iter().filter(move |statement| statement.keyword() == keyword)
     }
 
-    /// The last statement of the block with this keyword: it overrides earlier ones.
+    /// Returns the last statement in the block that has this keyword, since it overrides earlier ones.
     pub(super) fn get(&self, keyword: &str) -> Option<&Statement> {
         self.block.iter().rev().find(|statement| statement.keyword() == keyword)
     }
@@ -58,9 +58,9 @@ const QUOTED: [&str; 10] = [
     "notify",
 ];
 
-/// Parses a file into statements. A wrong brace or quote gets a note, and the rest is still read.
+/// Parses a file into statements. An unbalanced brace or quote gets a note, and parsing continues.
 pub(super) fn parse(lines: Vec<Line>, notes: &mut Vec<Note>) -> Vec<Statement> {
-    // Open blocks, outermost first; the first one is the file.
+    // The open blocks, outermost first. The first entry represents the file itself.
     let mut open = vec![Statement::default()];
     for Line { number, text } in lines {
         let mut statement = Statement { line: number, ..Statement::default() };
@@ -114,13 +114,13 @@ fn finish(open: &mut [Statement], statement: Statement) {
     }
 }
 
-/// A `{` on a line of its own belongs to the line before, if that has no block yet.
+/// Takes the previous statement if it has no block yet, because a `{` on its own line belongs to it.
 fn last(open: &mut [Statement]) -> Option<Statement> {
     let before = &mut open.last_mut()?.block;
     before.pop_if(|statement| statement.block.is_empty())
 }
 
-/// The words and braces of a line, and its fault, if any.
+/// Splits a line into words and braces, and also returns any syntax error.
 fn tokens(line: &str) -> (Vec<Token>, Option<&'static str>) {
     let mut tokens = Vec::new();
     let mut word: Option<String> = None;
@@ -136,7 +136,7 @@ fn tokens(line: &str) -> (Vec<Token>, Option<&'static str>) {
                 loop {
                     match chars.next() {
                         Some(end) if end == c => break,
-                        // The words of a command are split later, and escapes are read then.
+                        // Keep the escape. It is interpreted later, when the command is split into words.
                         Some('\\') if single => {
                             word.push('\\');
                             word.extend(chars.next());
@@ -162,7 +162,7 @@ fn tokens(line: &str) -> (Vec<Token>, Option<&'static str>) {
     (tokens, None)
 }
 
-/// `include`, and its forms that check more.
+/// Whether the keyword is `include` or one of its stricter variants.
 pub(super) fn is_include(keyword: &str) -> bool {
     matches!(keyword, "include" | "includer" | "includem" | "includew" | "includeb" | "includea")
 }
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_nest_however_the_braces_stand() {
+    fn parses_nested_blocks_with_any_brace_style() {
         let text = "! comment\na 1 {\n  b \"x y\" # comment\n  c\n  {\n    d }\n}\ne{ f }\n";
         let mut notes = Vec::new();
         assert_eq!(shape(&parse(text, &mut notes)), "2:a_1(3:b_x y 4:c(6:d)) 8:e(8:f)");
@@ -192,16 +192,16 @@ mod tests {
     }
 
     #[test]
-    fn commands_stand_in_single_quotes_too_and_names_hold_them() {
+    fn single_quotes_only_apply_to_commands() {
         let text = "misc_path '/bin/x 1'\nhelo_name it's\nnotify_up \"/bin/y '1 2'\" bob\n";
         let statements = parse(text, &mut Vec::new());
         let words: Vec<_> = statements.iter().map(|statement| &statement.words[1..]).collect();
         assert_eq!(words, [&["/bin/x 1"][..], &["it's"], &["/bin/y '1 2'", "bob"]]);
     }
 
-    /// A wrong brace or quote gets a note with its line, and the text around it is read.
+    /// An unbalanced brace or quote gets a note with its line number, and the surrounding text is still parsed.
     #[test]
-    fn what_does_not_close_is_told_and_costs_its_place_only() {
+    fn recovers_from_unbalanced_braces_and_quotes() {
         for (text, line, word, rest) in [
             ("a {\n  b {\n  }\n", 1, "`a`", "1:a(2:b)"),
             ("a\n}\nb\n", 2, "`}`", "1:a 3:b"),

@@ -11,9 +11,9 @@ use super::{Reader, behind, number};
 use crate::assemble::Source;
 use crate::notes::Note;
 
-/// The longest interval of a check, in seconds.
+/// Maximum check interval, in seconds.
 const INTERVAL_MAX: f64 = 3600.0;
-/// Timing of the check that stands in for `track_interface`.
+/// Timing of the check that replaces `track_interface`.
 const LINK_TIMING: Timing =
     Timing { interval: Duration::from_secs(1), timeout: Duration::from_secs(1), fall: 1, rise: 1 };
 
@@ -48,7 +48,7 @@ pub(super) struct Timing {
 }
 
 impl Tracker {
-    /// The tracker as notes name it.
+    /// Returns the name used for this tracker in notes.
     pub(super) fn title(&self) -> String {
         match self.kind {
             Kind::Script { .. } => format!("script {}", self.name),
@@ -58,7 +58,8 @@ impl Tracker {
 }
 
 impl Reader<'_> {
-    /// Everything that decides whether a node may be master for this instance. In a sync group, a failure of any member moves all.
+    /// Returns all trackers that determine whether a node may be master for this instance. In a sync group, a failure
+    /// of any member causes all members to fail over.
     pub(super) fn trackers(
         &mut self,
         instance: &Statement,
@@ -185,7 +186,7 @@ fn interface(line: usize, name: &str) -> Tracker {
     }
 }
 
-/// One check that fails if any of the trackers does: a service has only one.
+/// Combines the trackers into one check that fails if any of them fails, because a service can only have one check.
 pub(super) fn check(trackers: &[Tracker], source: &mut Source) -> Option<Check> {
     let mut shared: Option<(&String, Timing)> = None;
     for tracker in trackers {

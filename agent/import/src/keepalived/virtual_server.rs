@@ -1,6 +1,6 @@
-//! Virtual servers and their real servers.
+//! Reads virtual servers and their real servers.
 //!
-//! As in keepalived, a value that cannot be read leaves the default in force, and the rest still counts.
+//! As in keepalived, an invalid value falls back to the default, and the rest of the block still applies.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::{Reader, behind, check, is_off, number};
 use crate::lvs::{CHECKSUMS, RealServer, Target, Virtual, flag, netmask, scheduler, tunnel};
 use crate::notes::Note;
 
-/// Default time for which a client stays with its server: `IPVS_SVC_PERSISTENT_TIMEOUT`.
+/// The default persistence timeout (`IPVS_SVC_PERSISTENT_TIMEOUT`).
 const PERSISTENCE: Duration = Duration::from_secs(360);
 
 impl Reader<'_> {
@@ -59,12 +59,12 @@ impl Reader<'_> {
         (service.check, service.checks) = check::of_servers(checks, own);
         for target in targets {
             let persistence = match target {
-                // The kernel accepts a service of all ports only with persistence.
+                // The kernel only accepts a service for all ports if it is persistent.
                 Target::Address { port: 0, .. } => service.persistence.or(Some(PERSISTENCE)),
                 _ => service.persistence,
             };
             let mut service = Virtual { target, persistence, ..service.clone() };
-            // As there, connections of TCP are not scheduled packet by packet.
+            // As in keepalived, one-packet scheduling does not apply to TCP.
             let is_tcp = matches!(target, Target::Address { protocol: Protocol::Tcp, .. });
             service.flags.retain(|flag| *flag != Flag::Ops || !is_tcp);
             self.source.services.push(service);
@@ -83,7 +83,7 @@ impl Reader<'_> {
         ));
     }
 
-    /// The settings of a virtual server, without its target and real servers.
+    /// Reads the settings of a virtual server, except for its target and real servers.
     fn settings(&mut self, block: &Statement) -> Virtual {
         let mut service = Virtual::new(block.line, Target::Mark { mark: 0, ipv6: false });
         if block.value() == Some("group") {
@@ -206,7 +206,8 @@ impl Reader<'_> {
     }
 }
 
-/// keepalived reads a flag of a scheduler only behind the line that names the scheduler.
+/// Returns the note for a scheduler flag that keepalived ignores because it does not follow the line that selects that
+/// scheduler.
 fn ignored(flag: &str, scheduler: &str) -> String {
     format!("`{flag}`: keepalived ignores this flag unless it comes after `lb_algo {scheduler}`")
 }
@@ -220,7 +221,7 @@ fn method_of(text: &str) -> Result<Method, String> {
     }
 }
 
-/// `TUN type gue port 6080`.
+/// Parses tunnel options such as `TUN type gue port 6080`.
 fn tunnel_of(statement: &Statement) -> Result<Tunnel, String> {
     match behind(statement, "type") {
         Some(kind) => tunnel(kind, behind(statement, "port")),
@@ -228,7 +229,7 @@ fn tunnel_of(statement: &Statement) -> Result<Tunnel, String> {
     }
 }
 
-/// The address and the optional port that begin at word `first`.
+/// Parses an address and an optional port, starting at the word with index `first`.
 fn endpoint(statement: &Statement, first: usize) -> Result<(IpAddr, Option<u16>), String> {
     let text = statement.word(first).unwrap_or_default();
     let address = text.parse().map_err(|_| format!("`{text}` is not an IP address"))?;

@@ -14,19 +14,19 @@ const DEFAULT_PRIORITY: u8 = 100;
 /// Priority of the node that owns the address, which always preempts and ignores weights.
 pub(super) const OWNER_PRIORITY: u8 = 255;
 
-/// A VRRP instance as one node has it.
+/// A VRRP instance as configured on one node.
 #[derive(Clone)]
 pub(super) struct Instance {
     pub(super) line: usize,
     pub(super) name: String,
     /// The interface that carries the advertisements.
     pub(super) interface: Option<String>,
-    /// Line of its sync group.
+    /// The line number of its sync group, if any.
     pub(super) group: Option<usize>,
     pub(super) vips: Vec<Vip>,
     pub(super) priority: u8,
     pub(super) starts_as_master: bool,
-    /// The best guess from this file alone at whether the node is the preferred one.
+    /// Whether this node seems to be the preferred one, judging from its own file alone.
     pub(super) looks_preferred: bool,
     pub(super) preempt: bool,
     pub(super) preempt_delay: Option<Duration>,
@@ -113,7 +113,8 @@ impl Reader<'_> {
             .or_else(|| self.interface.clone())
     }
 
-    /// The highest priority of an instance with `state MASTER`. An instance below it is probably another node's backup.
+    /// Returns the highest priority of any instance with `state MASTER`. An instance with a lower priority is probably
+    /// a backup for another node.
     fn master_priority(&self) -> u8 {
         let masters =
             self.members.values().filter(|it| it.get("state").and_then(Statement::value) == Some("MASTER"));
@@ -224,12 +225,13 @@ pub(super) fn members(group: &Statement) -> impl Iterator<Item = &str> {
     group.all("group").flat_map(|members| &members.block).flat_map(|entry| &entry.words).map(String::as_str)
 }
 
-/// Whether client traffic can arrive on this interface; the others only hold an address for the host itself.
+/// Whether client traffic can arrive on this interface. Loopback, dummy and tunnel interfaces only hold addresses for
+/// the host itself.
 fn receives_traffic(interface: &str) -> bool {
     !["lo", "dummy", "tunl"].contains(&interface.trim_end_matches(|c: char| c.is_ascii_digit()))
 }
 
-/// `eth0:1` is a label on eth0.
+/// Strips the label from an interface name, so that `eth0:1` becomes `eth0`.
 fn unlabelled(name: &str) -> String {
     name.split(':').next().unwrap_or_default().to_owned()
 }
