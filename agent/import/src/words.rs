@@ -1,11 +1,12 @@
-//! Command lines as a shell splits them.
+//! Splits command lines into words the way a shell does.
 
-/// The words of one command: separated by blanks, quoted if they contain some, with `\` as the escape character.
+/// Splits a single command into words. Words are separated by whitespace and may be quoted, and `\` is the escape
+/// character.
 pub(crate) fn words(text: &str) -> Result<Vec<String>, String> {
     Ok(split(text, false)?.into_iter().next().unwrap_or_default())
 }
 
-/// The words of each command in a script's line, without comments and redirections.
+/// Splits a line of a script into commands and their words, dropping comments and redirections.
 pub(crate) fn commands(line: &str) -> Result<Vec<Vec<String>>, String> {
     let mut commands = split(line, true)?;
     for command in &mut commands {
@@ -60,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_split_as_a_shell_splits_them() {
+    fn splits_lines_like_a_shell() {
         assert_eq!(
             words("/bin/x 'a b' \"c \\\" d\" e\\ f #g").unwrap(),
             ["/bin/x", "a b", "c \" d", "e f", "#g"]

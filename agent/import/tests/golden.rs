@@ -1,5 +1,5 @@
-//! Realistic files with their results: `tests/files/NAME.yaml` has the definition, `NAME.notes` the notes. `UPDATE=1` writes
-//! them anew, to be reviewed before they are committed.
+//! Golden tests with realistic input files. `tests/files/NAME.yaml` holds the expected config and `NAME.notes` the
+//! expected notes. Run with `UPDATE=1` to regenerate them, and review the changes before committing.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 
 use std::fmt::Write as _;
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use onemac_import::{Note, ipvsadm, keepalived};
 
 #[test]
-fn every_file_becomes_the_definition_beside_it() {
+fn imports_match_golden_files() {
     let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/files");
     let mut sources: Vec<PathBuf> = fs::read_dir(files).unwrap().map(|entry| entry.unwrap().path()).collect();
     sources.retain(|path| path.extension().is_some_and(|e| e == "ipvsadm" || e == "keepalived"));

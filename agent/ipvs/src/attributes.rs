@@ -1,12 +1,12 @@
-//! Netlink attributes: length, type, value, padding to four bytes.
+//! Encodes and decodes netlink attributes, which consist of a length, a type and a value padded to four bytes.
 
-/// The bit that says that an attribute holds others.
+/// The flag that marks an attribute as containing nested attributes.
 const NESTED: u16 = 0x8000;
-/// The bits of the type that name it.
+/// Mask that extracts the attribute type without its flags.
 const TYPE_MASK: u16 = 0x3fff;
 const HEADER: usize = 4;
 
-/// Attributes being written.
+/// Builds a sequence of attributes.
 #[derive(Default)]
 pub(crate) struct Writer(pub(crate) Vec<u8>);
 
@@ -27,7 +27,7 @@ impl Writer {
         self.bytes(kind, &value.to_ne_bytes());
     }
 
-    /// A port, as it stands in packets.
+    /// Writes a port in network byte order.
     pub(crate) fn port(&mut self, kind: u16, value: u16) {
         self.bytes(kind, &value.to_be_bytes());
     }
@@ -36,7 +36,7 @@ impl Writer {
         self.bytes(kind, &value.to_ne_bytes());
     }
 
-    /// A text with a final zero byte.
+    /// Writes a NUL-terminated string.
     pub(crate) fn text(&mut self, kind: u16, value: &str) {
         self.bytes(kind, &[value.as_bytes(), &[0]].concat());
     }
@@ -48,12 +48,12 @@ impl Writer {
     }
 }
 
-/// Attributes that were received.
+/// Parses a sequence of received attributes.
 #[derive(Clone, Copy)]
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// Types and values; ends early where lengths do not fit.
+    /// Iterates over the types and values, stopping at the first invalid length.
     pub(crate) fn all(self) -> impl Iterator<Item = (u16, &'a [u8])> {
         let mut rest = self.0;
         std::iter::from_fn(move || {

@@ -1,4 +1,4 @@
-//! Messages of the generic netlink family "IPVS", as include/uapi/linux/ip_vs.h has it.
+//! Encodes and decodes messages of the generic netlink family "IPVS", as defined in include/uapi/linux/ip_vs.h.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -9,7 +9,7 @@ use crate::table::{
     Usage,
 };
 
-/// Commands of messages.
+/// Generic netlink command numbers.
 pub(crate) mod command {
     pub(crate) const NEW_SERVICE: u8 = 1;
     pub(crate) const SET_SERVICE: u8 = 2;
@@ -26,7 +26,7 @@ pub(crate) mod command {
     pub(crate) const GET_CONFIG: u8 = 13;
 }
 
-/// Attributes of a message.
+/// Top-level attributes of a message.
 const SERVICE: u16 = 1;
 const DEST: u16 = 2;
 const DAEMON: u16 = 3;
@@ -90,7 +90,7 @@ impl Message {
     }
 }
 
-/// The message that makes a change.
+/// Builds the message that applies a change.
 pub(crate) fn change(change: &Change) -> Message {
     let with = |command, key: &Key, destination: &Destination| {
         Message::new(command, |w| {
@@ -110,12 +110,12 @@ pub(crate) fn change(change: &Change) -> Message {
     }
 }
 
-/// Asks for the destinations of a service.
+/// Builds a request for the destinations of a service.
 pub(crate) fn destinations_of(key: &Key) -> Message {
     Message::new(command::GET_DEST, |w| w.nested(SERVICE, |w| write_key(w, key)))
 }
 
-/// Starts or stops a daemon.
+/// Builds a message that starts or stops a sync daemon.
 pub(crate) fn sync_daemon(command: u8, of: &SyncDaemon) -> Message {
     let state = match of.role {
         SyncRole::Master => 1,
@@ -130,7 +130,7 @@ pub(crate) fn sync_daemon(command: u8, of: &SyncDaemon) -> Message {
     })
 }
 
-/// Sets the timeouts.
+/// Builds a message that sets the timeouts.
 pub(crate) fn timeouts(timeouts: Timeouts) -> Message {
     Message::new(command::SET_CONFIG, |w| {
         w.u32(TIMEOUT_TCP, timeouts.tcp);
@@ -143,7 +143,7 @@ fn family(ipv6: bool) -> u16 {
     if ipv6 { AF_INET6 } else { AF_INET }
 }
 
-/// The kernel's union of both kinds of address, 16 bytes.
+/// Encodes an address as the kernel's 16-byte union of IPv4 and IPv6 addresses.
 fn address_bytes(address: IpAddr) -> [u8; 16] {
     match address {
         IpAddr::V6(v6) => v6.octets(),
@@ -173,14 +173,14 @@ fn write_service(w: &mut Writer, of: &Service) {
     w.nested(SERVICE, |w| {
         write_key(w, &of.key);
         w.text(service::SCHEDULER, &of.scheduler);
-        // The flags, and a mask of those that count: all.
+        // The flags are followed by a mask, which here selects all of them.
         w.bytes(service::FLAGS, &[flags.0.to_ne_bytes(), u32::MAX.to_ne_bytes()].concat());
         w.u32(service::TIMEOUT, of.persistence_s.unwrap_or(0));
         w.bytes(service::NETMASK, &netmask_bytes(of.netmask_bits, of.key.is_ipv6()));
     });
 }
 
-/// A mask as it stands in packets for IPv4, the length of a prefix as a number for IPv6.
+/// Encodes a netmask: as a mask in network byte order for IPv4, or as a prefix length for IPv6.
 fn netmask_bytes(bits: u8, ipv6: bool) -> [u8; 4] {
     if ipv6 {
         return u32::from(bits).to_ne_bytes();
@@ -216,7 +216,7 @@ fn number(protocol: Protocol) -> u16 {
     }
 }
 
-/// A service from a dump, without its destinations.
+/// Reads a service from a dump, without its destinations.
 pub(crate) fn read_service(attributes: &[u8]) -> Option<(Service, Traffic)> {
     let all = Reader(attributes).nested(SERVICE)?;
     let ipv6 = all.u16(service::FAMILY)? == AF_INET6;
@@ -276,7 +276,7 @@ pub(crate) fn read_destination(attributes: &[u8], ipv6: bool) -> Option<(Destina
     Some((found, usage))
 }
 
-/// A daemon from a dump.
+/// Reads a sync daemon from a dump.
 pub(crate) fn read_daemon(attributes: &[u8]) -> Option<SyncDaemon> {
     let all = Reader(attributes).nested(DAEMON)?;
     Some(SyncDaemon {
@@ -286,7 +286,7 @@ pub(crate) fn read_daemon(attributes: &[u8]) -> Option<SyncDaemon> {
     })
 }
 
-/// Reads the timeouts from the answer to `GET_CONFIG`.
+/// Reads the timeouts from the reply to `GET_CONFIG`.
 pub(crate) fn read_timeouts(attributes: &[u8]) -> Timeouts {
     let seconds = |kind| Reader(attributes).u32(kind).unwrap_or(0);
     Timeouts { tcp: seconds(TIMEOUT_TCP), tcp_fin: seconds(TIMEOUT_TCP_FIN), udp: seconds(TIMEOUT_UDP) }

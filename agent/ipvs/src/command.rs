@@ -1,4 +1,4 @@
-//! Changes as the `ipvsadm` commands that do the same, for `onemac plan`, for logs and for people.
+//! Formats changes as the equivalent `ipvsadm` commands, for `onemac plan`, logs and other human-readable output.
 
 use std::fmt;
 
@@ -22,7 +22,7 @@ impl fmt::Display for Change {
     }
 }
 
-/// The options by which `-A` and its like name a virtual service.
+/// Formats the options that identify a virtual service in `-A` and similar commands.
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,41 +1,44 @@
-//! Changes that lead from the present table to the wanted one.
+//! Computes the changes that turn the current table into the desired one.
 //!
-//! IPVS cannot store the owner of a service, so the caller keeps a list of its own ones. Services of other programs are never
-//! touched; one of them with the key of a wanted service is an error, reported before any change.
+//! IPVS cannot record who owns a service, so the caller keeps a list of its own services. Services created by other
+//! software are never modified. If one has the same key as a desired service, that is reported as an error before any
+//! change is made.
 //!
-//! The kernel drops the packets of a connection whose server or service is no longer in the table. So a server or service that is
-//! no longer wanted stays with weight 0 while it has connections, and a later difference removes it.
+//! The kernel drops the packets of a connection whose server or service has been removed from the table. A server or
+//! service that is no longer wanted is therefore kept with weight 0 while it has connections, and is removed by a later
+//! diff.
 
 use std::collections::BTreeSet;
 
 use crate::table::{Destination, Key, Present, Service, Usage};
 
-/// One change to the table. Each is a command of ipvsadm, see [`crate::command`].
+/// A single change to the table. Each corresponds to an ipvsadm command (see [`crate::command`]).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Adds a service; its destinations follow one by one.
+    /// Adds a service. Its destinations are added by separate changes.
     AddService(Service),
-    /// Changes how a service picks its servers. Its connections stay.
+    /// Changes how a service picks its servers. Existing connections are preserved.
     EditService(Service),
     /// Removes a service and its destinations. Packets of its connections are dropped from then on.
     DeleteService(Key),
     /// Adds a real server.
     AddDestination(Key, Destination),
-    /// Changes a real server. Its connections stay.
+    /// Changes a real server. Existing connections are preserved.
     EditDestination(Key, Destination),
     /// Removes a real server. Packets of its connections are dropped from then on.
     DeleteDestination(Key, Destination),
 }
 
-/// Services of other programs that have the keys of wanted ones.
+/// The keys of desired services that already exist but belong to other software.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Foreign(pub Vec<Key>);
 
-/// Returns the changes after which the table has the wanted services, and no others of `own`.
+/// Returns the changes that make the table contain the `wanted` services and no other services from `own`.
 ///
 /// # Errors
 ///
-/// [`Foreign`] if another program has made one of the wanted services. Then no change may be made.
+/// Returns [`Foreign`] if other software has already created one of the wanted services. In that case, no changes may
+/// be applied.
 pub fn difference(
     present: &[Present],
     wanted: &[Service],
@@ -79,7 +82,7 @@ fn edit(present: &Present, wanted: &Service, changes: &mut Vec<Change>) {
         changes.push(Change::EditService(bare(wanted)));
     }
     let there = &present.service.destinations;
-    // New servers first, so that one always takes clients.
+    // Add new servers first, so that there is always one to accept clients.
     for server in &wanted.destinations {
         match there.iter().find(|other| other.key() == server.key()) {
             None => changes.push(Change::AddDestination(key, *server)),

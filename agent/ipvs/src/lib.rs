@@ -1,9 +1,9 @@
-//! The kernel's IP virtual server (IPVS): its table as data, the changes to a wanted table, and the socket that makes them.
+//! Manages the kernel's IP Virtual Server (IPVS) table.
 //!
-//! [`table`] has the types, with the kernel's names. [`difference()`] compares the table with a wanted one and returns the
-//! changes that break no connection; it touches own entries only. [`command`] prints each change as the `ipvsadm` command that
-//! does the same. All these are pure, and so is `codec`, which encodes changes as messages and decodes the kernel's answers.
-//! [`Ipvs`] is the generic netlink socket.
+//! [`table`] defines the data types, using the kernel's terminology. [`difference()`] compares the current table with
+//! the desired one and returns changes that break no connections and only affect our own entries. [`command`] formats
+//! each change as the equivalent `ipvsadm` command. These modules are pure, as is `codec`, which encodes changes as
+//! messages and decodes the kernel's replies. [`Ipvs`] is the generic netlink socket that applies the changes.
 
 mod attributes;
 mod codec;

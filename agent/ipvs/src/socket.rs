@@ -12,33 +12,33 @@ use crate::codec::{self, Message, command};
 use crate::difference::Change;
 use crate::table::{Key, Present, SyncDaemon, Timeouts};
 
-/// Errors of the kernel's IPVS and of the socket.
+/// An error from IPVS or from the netlink socket.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The kernel has no IPVS.
+    /// IPVS is not available in this kernel.
     #[error(
         "this kernel has no IPVS; load the module (`modprobe ip_vs`), or use `engine: nft` if it supports your settings"
     )]
     NoIpvs,
-    /// The module of a scheduler is not loaded.
+    /// The scheduler's kernel module is not loaded.
     #[error(
         "IPVS scheduler {0} is not available; load the module (`modprobe ip_vs_{0}`), or choose another `scheduler`"
     )]
     NoScheduler(String),
-    /// The kernel refused a change.
+    /// The kernel rejected a change.
     #[error("the kernel rejected `{what}`: {errno}")]
     Refused {
-        /// The change, as a command of ipvsadm.
+        /// The change, formatted as an ipvsadm command.
         what: String,
-        /// The kernel's reason.
+        /// The error code returned by the kernel.
         errno: Errno,
     },
-    /// The socket failed.
+    /// A socket operation failed.
     #[error("cannot {0}: {1}")]
     Socket(&'static str, io::Error),
 }
 
-/// Constants of include/uapi/linux/netlink.h and genetlink.h.
+/// Constants from include/uapi/linux/netlink.h and genetlink.h.
 const REQUEST: u16 = 0x01;
 const ACK: u16 = 0x04;
 const DUMP: u16 = 0x300;
@@ -48,10 +48,10 @@ const CONTROL: u16 = 0x10;
 const GET_FAMILY: u8 = 3;
 const FAMILY_ID: u16 = 1;
 const FAMILY_NAME: u16 = 2;
-/// Length of the headers of netlink and generic netlink before the attributes, in bytes.
+/// Combined length in bytes of the netlink and generic netlink headers that precede the attributes.
 const HEADERS: usize = 16 + 4;
 
-/// IPVS of the network namespace in which this was opened.
+/// A connection to IPVS in the network namespace where it was opened.
 pub struct Ipvs {
     socket: Socket,
     family: u16,
@@ -59,11 +59,11 @@ pub struct Ipvs {
 }
 
 impl Ipvs {
-    /// Opens the socket and finds the kernel's IPVS.
+    /// Opens the socket and looks up the IPVS netlink family.
     ///
     /// # Errors
     ///
-    /// [`Error::NoIpvs`] if its module is not loaded.
+    /// Returns [`Error::NoIpvs`] if the IPVS module is not loaded.
     pub fn open() -> Result<Self, Error> {
         let failed = |e| Error::Socket("open a generic netlink socket", e);
         let mut socket = Socket::new(NETLINK_GENERIC).map_err(failed)?;
@@ -80,7 +80,7 @@ impl Ipvs {
         Ok(ipvs)
     }
 
-    /// Reads the whole table, with its traffic.
+    /// Reads the whole table, including traffic counters.
     pub fn table(&mut self) -> Result<Vec<Present>, Error> {
         let failed = |failure: Failure| failure.of("list the virtual services");
         let all = self.ask(&Message::new(command::GET_SERVICE, |_| {}), DUMP).map_err(failed)?;
@@ -96,14 +96,14 @@ impl Ipvs {
         Ok(table)
     }
 
-    /// Makes one change.
+    /// Applies a single change.
     pub fn change(&mut self, change: &Change) -> Result<(), Error> {
         match (self.ask(&codec::change(change), ACK), change) {
             (Ok(_), _) => Ok(()),
             (Err(Failure::Kernel(Errno::ENOENT)), Change::AddService(s) | Change::EditService(s)) => {
                 Err(Error::NoScheduler(s.scheduler.clone()))
             }
-            // Another program has removed the entry before.
+            // Another process has already removed the entry.
             (
                 Err(Failure::Kernel(Errno::ESRCH | Errno::ENOENT)),
                 Change::DeleteService(_) | Change::DeleteDestination(..),
@@ -113,7 +113,7 @@ impl Ipvs {
         }
     }
 
-    /// Removes services with their destinations, in use or not; returns those that were there.
+    /// Removes services and their destinations, even if they are in use. Returns the keys of those that existed.
     pub fn remove(&mut self, keys: impl IntoIterator<Item = Key>) -> Result<Vec<Key>, Error> {
         let there: BTreeMap<Key, ()> = self.table()?.iter().map(|p| (p.service.key, ())).collect();
         let mut removed = Vec::new();
@@ -124,7 +124,7 @@ impl Ipvs {
         Ok(removed)
     }
 
-    /// Lists the synchronisation daemons that run.
+    /// Lists the running synchronisation daemons.
     pub fn sync_daemons(&mut self) -> Result<Vec<SyncDaemon>, Error> {
         let all = self.ask(&Message::new(command::GET_DAEMON, |_| {}), DUMP);
         let all = all.map_err(|failure| failure.of("list the synchronisation daemons"))?;
@@ -142,14 +142,14 @@ impl Ipvs {
         self.tell(&codec::sync_daemon(command::DEL_DAEMON, daemon), what)
     }
 
-    /// Reads the timeouts of connections.
+    /// Reads the connection timeouts.
     pub fn timeouts(&mut self) -> Result<Timeouts, Error> {
         let answers = self.ask(&Message::new(command::GET_CONFIG, |_| {}), 0);
         let answers = answers.map_err(|failure| failure.of("read the timeouts"))?;
         Ok(answers.first().map(|attributes| codec::read_timeouts(attributes)).unwrap_or_default())
     }
 
-    /// Sets the timeouts of connections; 0 leaves a value as it is.
+    /// Sets the connection timeouts. A value of 0 leaves that timeout unchanged.
     pub fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), Error> {
         self.tell(&codec::timeouts(timeouts), || timeouts.to_string())
     }
@@ -162,7 +162,7 @@ impl Ipvs {
         }
     }
 
-    /// Sends a message and returns the attributes of all answers.
+    /// Sends a message and returns the attributes of all replies.
     fn ask(&mut self, message: &Message, flags: u16) -> Result<Vec<Vec<u8>>, Failure> {
         self.sequence = self.sequence.wrapping_add(1);
         let length = u32::try_from(HEADERS + message.attributes.len()).unwrap_or(u32::MAX);
@@ -195,7 +195,7 @@ impl Ipvs {
                     }
                     _ => answers.push(header.body.get(4..).unwrap_or_default().to_vec()),
                 }
-                // A request for a single object has one answer, and no message that ends it.
+                // A request for a single object gets one reply and no terminating message.
                 if flags == 0 {
                     return Ok(answers);
                 }

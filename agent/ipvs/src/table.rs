@@ -1,28 +1,28 @@
-//! The table: virtual services and their real servers ("destinations").
+//! Types for the IPVS table: virtual services and their real servers ("destinations").
 
 use std::fmt;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// Identity of a virtual service.
+/// Identifies a virtual service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Key {
-    /// Packets to a port of an address. Port 0 is every port that has no service of its own.
+    /// Matches packets to an address and port. Port 0 matches every port that has no service of its own.
     Address {
-        /// The virtual address.
+        /// The virtual IP.
         address: IpAddr,
         /// The transport protocol.
         protocol: Protocol,
         /// The port.
         port: u16,
     },
-    /// Packets with a firewall mark.
+    /// Matches packets with a firewall mark.
     Mark {
-        /// The mark, not 0.
+        /// The firewall mark, which is non-zero.
         mark: u32,
-        /// Whether the mark is on IPv6 packets instead of IPv4 ones.
+        /// Whether the service matches IPv6 packets rather than IPv4 packets.
         ipv6: bool,
     },
 }
@@ -38,45 +38,45 @@ impl Key {
     }
 }
 
-/// Protocols that IPVS balances, by their numbers in the IP header.
+/// The transport protocols that IPVS can balance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
-    /// TCP, 6.
+    /// TCP (IP protocol 6).
     Tcp,
-    /// UDP, 17.
+    /// UDP (IP protocol 17).
     Udp,
-    /// SCTP, 132.
+    /// SCTP (IP protocol 132).
     Sctp,
 }
 
-/// A virtual service: identity, scheduling and real servers.
+/// A virtual service with its scheduling settings and real servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
-    /// Identity of the service.
+    /// The key that identifies the service.
     pub key: Key,
     /// The scheduler's name; its module is `ip_vs_NAME`.
     pub scheduler: String,
     /// See [`Flags`].
     pub flags: Flags,
-    /// Time for which a client stays with its server, in seconds.
+    /// How long a client sticks to its server, in seconds.
     pub persistence_s: Option<u32>,
-    /// Number of leading address bits by which persistence groups clients.
+    /// The prefix length by which persistence groups clients.
     pub netmask_bits: u8,
     /// Real servers, in any order.
     pub destinations: Vec<Destination>,
 }
 
-/// Flags of a service, by the kernel's bits.
+/// Service flags, with the same bit values as in the kernel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Flags(pub u32);
 
 impl Flags {
-    /// Clients stay with their server for a while.
+    /// Clients stick to the same server until the persistence timeout expires.
     pub const PERSISTENT: Flags = Flags(0x01);
-    /// Set by the kernel: the service is in its table.
+    /// Set by the kernel while the service is in its hash table.
     pub const HASHED: Flags = Flags(0x02);
-    /// Each UDP datagram is scheduled by itself.
+    /// Each UDP datagram is scheduled independently.
     pub const ONE_PACKET: Flags = Flags(0x04);
     /// The scheduler's first flag: `sh-fallback`, `mh-fallback`.
     pub const SCHEDULER_1: Flags = Flags(0x08);
@@ -85,19 +85,19 @@ impl Flags {
     /// The scheduler's third flag.
     pub const SCHEDULER_3: Flags = Flags(0x20);
 
-    /// Whether all of these are among them.
+    /// Whether all flags in `other` are set.
     #[must_use]
     pub const fn contains(self, other: Flags) -> bool {
         self.0 & other.0 == other.0
     }
 
-    /// The union of both sets.
+    /// Returns the union of both sets of flags.
     #[must_use]
     pub const fn with(self, other: Flags) -> Flags {
         Flags(self.0 | other.0)
     }
 
-    /// The flags that `other` does not have.
+    /// Returns these flags with those in `other` cleared.
     #[must_use]
     pub const fn without(self, other: Flags) -> Flags {
         Flags(self.0 & !other.0)
@@ -107,42 +107,45 @@ impl Flags {
 /// A real server of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Destination {
-    /// Address of the server. One of the director's own makes the director a server itself, the "local node".
+    /// The server's address. If it is one of the director's own addresses, the director itself acts as the server (the
+    /// "local node").
     pub address: IpAddr,
-    /// Port of the server: the service's, unless packets are masqueraded.
+    /// The server's port. It equals the service's port unless packets are masqueraded.
     pub port: u16,
-    /// Way in which packets reach the server.
+    /// How packets are forwarded to the server.
     pub method: Method,
-    /// Share in proportion to the other weights; with 0 the server gets no new connections and keeps those that it has.
+    /// The server's share relative to the other servers. With weight 0, it keeps its existing connections but gets no
+    /// new ones.
     pub weight: u32,
-    /// Number of connections from which on the server gets no new ones; 0: no limit.
+    /// The connection count at which the server stops getting new connections, or 0 for no limit.
     pub u_threshold: u32,
-    /// Number of connections below which the server gets new ones again; 0: three quarters of `u_threshold`.
+    /// The connection count below which the server gets new connections again. If 0, it is three quarters of
+    /// `u_threshold`.
     pub l_threshold: u32,
 }
 
 impl Destination {
-    /// Identity of the server within its service.
+    /// Returns the address and port that identify the server within its service.
     #[must_use]
     pub fn key(&self) -> (IpAddr, u16) {
         (self.address, self.port)
     }
 }
 
-/// Way in which packets reach a real server.
+/// How packets are forwarded to a real server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Method {
-    /// Addresses rewritten in both directions (`-m`).
+    /// NAT: addresses are rewritten in both directions (`-m`).
     Masquerade,
-    /// Handed to the director itself. The kernel shows it; ipvsadm has no option for it.
+    /// Packets are delivered to the director itself. The kernel reports this method, but ipvsadm has no option for it.
     Local,
-    /// Wrapped in another packet (`-i`).
+    /// Each packet is encapsulated in another packet (`-i`).
     Tunnel(Tunnel),
-    /// Sent to another machine in a new frame, the packet unchanged (`-g`).
+    /// Direct routing: the packet is sent unchanged to another machine in a new frame (`-g`).
     Route,
 }
 
-/// Encapsulation of packets in a tunnel.
+/// The encapsulation used by a tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tunnel {
     /// IP in IP.
@@ -156,61 +159,61 @@ pub enum Tunnel {
     Gre,
 }
 
-/// A service as the kernel has it now.
+/// The current state of a service in the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Present {
     /// The service, with its destinations.
     pub service: Service,
-    /// Traffic of the service.
+    /// The service's traffic counters.
     pub traffic: Traffic,
     /// Usage of each destination, in the order of `destinations`.
     pub usage: Vec<Usage>,
 }
 
-/// Connections and traffic of a destination.
+/// The connection counts and traffic counters of a destination.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Connections that are established.
+    /// Number of established connections.
     pub active: u32,
-    /// Connections that are opening, closing or idle; of UDP all.
+    /// Number of connections that are opening, closing or idle. All UDP connections count as inactive.
     pub inactive: u32,
-    /// Clients that persistence binds to the destination.
+    /// Number of clients bound to the destination by persistence.
     pub persistent: u32,
-    /// Traffic of the destination.
+    /// The destination's traffic counters.
     pub traffic: Traffic,
 }
 
 impl Usage {
-    /// Whether its removal would break connections.
+    /// Whether removing the destination would break connections.
     #[must_use]
     pub fn is_used(&self) -> bool {
         self.active + self.inactive > 0
     }
 }
 
-/// Counters, since the entry was made or zeroed.
+/// Traffic counters since the entry was created or last zeroed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Connections that were scheduled.
+    /// Number of connections scheduled.
     pub connections: u64,
     /// Packets from clients.
     pub packets_in: u64,
-    /// Packets to clients, as far as they pass the director.
+    /// Packets to clients that passed through the director.
     pub packets_out: u64,
     /// Bytes from clients.
     pub bytes_in: u64,
-    /// Bytes to clients, as far as they pass the director.
+    /// Bytes to clients that passed through the director.
     pub bytes_out: u64,
 }
 
-/// A daemon that copies connections to other directors, or receives theirs.
+/// A daemon that sends connection state to other directors or receives it from them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SyncDaemon {
     /// Role of the daemon.
     pub role: SyncRole,
-    /// Device on which the daemon sends and listens. Its messages are not authenticated.
+    /// The interface on which the daemon sends and listens. Its messages are not authenticated.
     pub interface: String,
-    /// Number of the group of directors that share connections, 0 to 255.
+    /// ID of the group of directors that share connection state, 0 to 255.
     pub id: u8,
 }
 
@@ -219,18 +222,18 @@ pub struct SyncDaemon {
 pub enum SyncRole {
     /// Sends this director's connections.
     Master,
-    /// Receives those of other directors.
+    /// Receives the connections of other directors.
     Backup,
 }
 
-/// Timeouts of idle connections, in seconds; 0 leaves a value as it is.
+/// Idle connection timeouts in seconds. A value of 0 leaves that timeout unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timeouts {
-    /// Established TCP connections.
+    /// Timeout for established TCP connections.
     pub tcp: u32,
-    /// TCP connections that are closing.
+    /// Timeout for TCP connections that are closing.
     pub tcp_fin: u32,
-    /// UDP.
+    /// Timeout for UDP connections.
     pub udp: u32,
 }
 

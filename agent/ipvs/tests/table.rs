@@ -1,6 +1,6 @@
-//! Compares the kernel's table after our messages with the one that ipvsadm makes of the commands that we print.
+//! Checks that our netlink messages produce the same kernel table as running the ipvsadm commands that we print.
 //!
-//! These need a kernel with IPVS: `test-env/vm -- test-env/vm.d/ipvs`.
+//! These tests need a kernel with IPVS. Run them with `test-env/vm -- test-env/vm.d/ipvs`.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 
 use std::collections::BTreeSet;
@@ -31,7 +31,7 @@ fn service(key: Key, scheduler: &str, destinations: Vec<Destination>) -> Service
     Service { key, scheduler, flags, persistence_s: None, netmask_bits, destinations }
 }
 
-/// Every scheduler, then everything else that a service may have.
+/// Returns one service for each scheduler, followed by services that cover all other settings.
 fn services() -> Vec<Service> {
     let tcp = |address, port| Key::Address { address, protocol: Protocol::Tcp, port };
     let (vip4, vip6) = (address("192.0.2.80"), address("2001:db8::80"));
@@ -82,7 +82,7 @@ fn services() -> Vec<Service> {
     all
 }
 
-/// Output of ipvsadm for the whole table.
+/// Returns ipvsadm's listing of the whole table.
 fn shown(netns: &Netns) -> Result<String> {
     netns.within(|| {
         let mut all = String::new();
@@ -93,7 +93,7 @@ fn shown(netns: &Netns) -> Result<String> {
     })
 }
 
-/// Makes the same changes by messages in one namespace and by ipvsadm in the other.
+/// Applies the same changes through netlink in one namespace and through ipvsadm in the other.
 fn both(ours: &Netns, typed: &Netns, wanted: &[Service], own: &BTreeSet<Key>) -> Result<Vec<Change>> {
     let changes = ours.within(|| {
         let mut ipvs = Ipvs::open()?;
@@ -114,9 +114,9 @@ fn both(ours: &Netns, typed: &Netns, wanted: &[Service], own: &BTreeSet<Key>) ->
 
 #[test]
 #[ignore = "needs a kernel with IPVS"]
-fn the_table_is_the_one_that_ipvsadm_makes() -> Result<()> {
+fn table_matches_ipvsadm() -> Result<()> {
     let (ours, typed) = (Netns::new()?, Netns::new()?);
-    // Without an address of its own, the kernel accepts no address as a server's.
+    // The kernel rejects all real server addresses until the namespace has an address of its own.
     [&ours, &typed]
         .iter()
         .try_for_each(|netns| netns.within(|| run("ip", &["link", "set", "lo", "up"]).map(drop)))?;
@@ -128,13 +128,13 @@ fn the_table_is_the_one_that_ipvsadm_makes() -> Result<()> {
     for service in &wanted {
         let found = &read[read.binary_search_by_key(&service.key, |present| present.service.key).unwrap()];
         let mut found = found.service.clone();
-        // The kernel keeps no order of destinations; those of `services` are sorted.
+        // The kernel does not preserve the order of destinations, and those from `services` are sorted.
         found.destinations.sort_by_key(Destination::key);
         ensure!(found == *service, "{found:?}\nis not\n{service:?}");
     }
     ensure!(both(&ours, &typed, &wanted, &own)?.is_empty(), "nothing is to be changed twice");
 
-    // Other schedulers, weights and servers; a third of the services is gone.
+    // Change the schedulers, weights and servers, and remove a third of the services.
     let mut changed = wanted.clone();
     for (number, service) in changed.iter_mut().enumerate() {
         service.scheduler = SCHEDULERS[(number + 1) % SCHEDULERS.len()].into();
@@ -157,7 +157,7 @@ fn the_table_is_the_one_that_ipvsadm_makes() -> Result<()> {
 
 #[test]
 #[ignore = "needs a kernel with IPVS"]
-fn daemons_timeouts_and_refusals() -> Result<()> {
+fn sync_daemons_timeouts_and_errors() -> Result<()> {
     let netns = Netns::new()?;
     netns.within(|| {
         run("ip", &["link", "add", "sync0", "type", "veth", "peer", "name", "sync1"])?;

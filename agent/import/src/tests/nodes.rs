@@ -1,4 +1,4 @@
-//! Importing the files of several nodes, and what one file alone cannot tell.
+//! Tests importing the files of several nodes, and the cases in which a single file is ambiguous.
 
 use super::*;
 
@@ -12,7 +12,7 @@ fn import(texts: &[String], options: Options<'_>) -> (Definition, Imported) {
     (onemac_config::parse("a", &imported.yaml).unwrap(), imported)
 }
 
-/// The config, and the notes that make the import exit with 1.
+/// Returns the imported config and the notes that make the import exit with status 1.
 fn cluster(texts: &[String]) -> (Definition, String) {
     let (definition, Imported { lost, unknown, .. }) = import(texts, Options::default());
     (definition, lost.iter().chain(&unknown).map(|note| note.at("f")).collect::<Vec<_>>().join("\n"))
@@ -81,7 +81,7 @@ fn shared_file_is_read_for_each_host() {
 }
 
 #[test]
-fn one_file_is_enough_only_for_the_master_of_a_pair() {
+fn single_file_suffices_only_for_master_of_a_pair() {
     let script = "vrrp_script s {\nscript /bin/true\nweight -20\n}\n";
     for (settings, is_enough) in [
         ("state MASTER\npriority 150", true),
@@ -165,7 +165,7 @@ fn director(settings: &str, server: &str, check: &str) -> String {
 }
 
 #[test]
-fn own_real_server_is_served_by_the_active_host() {
+fn self_as_real_server_becomes_active_standby() {
     for (sources, servers) in [
         (["unicast_src_ip 10.0.0.1", "unicast_src_ip 10.0.0.2"], ["10.0.0.1", "10.0.0.2"]),
         (["", ""], ["10.0.0.1", "10.0.0.2"]),
@@ -200,7 +200,7 @@ fn single_real_server_in_one_file_is_ambiguous() {
 }
 
 #[test]
-fn possible_gateway_needs_an_answer() {
+fn possible_gateway_requires_router_option() {
     for (name, settings, vip) in [
         ("one", "track_interface {\neth1\n}", VIP),
         ("one", "", "192.0.2.254"),

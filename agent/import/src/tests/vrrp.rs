@@ -1,9 +1,9 @@
-//! VRRP instances: their addresses, machines, scripts and devices.
+//! Tests importing VRRP instances, including their addresses, hosts, scripts and interfaces.
 
 use super::*;
 
 #[test]
-fn two_families_are_one_cluster_and_its_scripts_decide() {
+fn merges_dual_stack_instances_with_their_script() {
     let peers = |net: &str| {
         format!(
             "unicast_src_ip {net}1\nunicast_peer {{\n{net}2\n{net}3\n}}\ntrack_script {{\nalive\n}}\nstate MASTER\npriority 110"
@@ -24,7 +24,7 @@ fn two_families_are_one_cluster_and_its_scripts_decide() {
 }
 
 #[test]
-fn two_scripts_find_a_failure_as_soon_as_one() {
+fn combining_scripts_keeps_the_check_interval() {
     let script =
         |name: &str| format!("vrrp_script {name} {{\nscript /bin/{name}\ninterval 30\nuser bob\n}}\n");
     let text = script("a") + &script("b") + &instance("i", "track_script {\na\nb\n}", "192.0.2.1");
@@ -34,7 +34,7 @@ fn two_scripts_find_a_failure_as_soon_as_one() {
 }
 
 #[test]
-fn crossed_priorities_are_a_host_for_each_address() {
+fn crossed_priorities_give_each_vip_a_preferred_host() {
     let text = instance("north", "priority 150\npreempt_delay 60", "192.0.2.10")
         + &instance("south", "state BACKUP", "192.0.2.20");
     let (definition, told) = read(keepalived, &text);
@@ -43,16 +43,16 @@ fn crossed_priorities_are_a_host_for_each_address() {
         let hosts: Vec<&str> = service.hosts.iter().map(|host| host.name.as_str()).collect();
         (service.vips[0].to_string(), hosts.join(" "), service.preempt)
     };
-    // The order of the definition's own list is the same as none.
+    // A host list in the config's own order is normalised to an empty list.
     assert_eq!(order("north"), ("192.0.2.10".into(), String::new(), true));
     assert_eq!(definition.service("north").unwrap().preempt_delay.unwrap().as_secs(), 60);
     assert_eq!(order("south"), ("192.0.2.20".into(), "director2 director1".into(), true));
     assert_eq!(told, "");
 }
 
-/// A weight only changes the priority; without one, the last machine gives up the addresses, too.
+/// A weighted script only changes the priority. An unweighted one makes even the last node release the VIPs.
 #[test]
-fn while_a_script_without_weight_fails_everywhere_nobody_answers() {
+fn unweighted_script_sets_all_failed_silent() {
     for (weight, own, all_failed) in [
         ("", "", AllFailed::Silent),
         ("weight 0", "", AllFailed::Silent),
@@ -98,9 +98,9 @@ fn ignored_script_is_reported() {
     }
 }
 
-/// Directors serve their virtual servers together, and one at a time has what else the instance has.
+/// Directors share their virtual servers, while the instance's remaining VIPs are served by one host at a time.
 #[test]
-fn what_has_no_virtual_server_is_held_by_one_host() {
+fn vips_without_virtual_server_are_active_standby() {
     let script = "vrrp_script s {\nscript /bin/true\nuser bob\nweight 2\n}\n";
     let tracked = "state MASTER\npriority 110\ntrack_script {\ns\n}";
     let all = script.to_owned() + &instance("one", tracked, "192.0.2.1") + &virtual_server("", "");
@@ -114,7 +114,7 @@ fn what_has_no_virtual_server_is_held_by_one_host() {
 }
 
 #[test]
-fn two_sides_that_move_together_are_a_router() {
+fn sync_group_across_interfaces_becomes_router() {
     let inner = instance("in", "", "10.0.0.1/24").replace("eth0", "eth1");
     let both = instance("out", "", "192.0.2.1") + &inner;
     let group = "vrrp_sync_group both {\ngroup {\nout\nin\n}\n}\n";
@@ -136,7 +136,7 @@ fn on_interface(text: &str, interface: &str) -> Result<Imported, crate::Faults> 
 }
 
 #[test]
-fn each_device_is_a_definition_of_its_own() {
+fn each_interface_gets_its_own_config() {
     let second = instance("b", "", "198.51.100.1").replace("eth0", "eth0.8");
     let text = instance("a", "", "192.0.2.1") + &second + &virtual_server("", "");
     let (usual, told) = read(keepalived, &text);
@@ -151,9 +151,9 @@ fn each_device_is_a_definition_of_its_own() {
     assert!(faults(|text| on_interface(text, "eth9"), &text).contains("is on eth9"));
 }
 
-/// IPv6 instances begin with a link-local address.
+/// The first address of an IPv6 instance is link-local.
 #[test]
-fn an_address_that_nobody_can_share_costs_no_other() {
+fn skips_link_local_vip_and_keeps_the_rest() {
     let six = instance("six", "priority 50", "fe80::1\n2001:db8::1");
     let (definition, told) = read(keepalived, &(instance("four", "state MASTER", "192.0.2.1") + &six));
     assert_eq!(definition.service("six").unwrap().vips, ["2001:db8::1".parse::<std::net::IpAddr>().unwrap()]);
@@ -175,7 +175,7 @@ fn tracked_interfaces_become_a_check() {
 }
 
 #[test]
-fn clients_arrive_on_no_device_that_only_holds_an_address() {
+fn virtual_interfaces_are_not_used_as_service_interface() {
     for (device, arriving) in [("lo", "eth0"), ("tunl0", "eth0"), ("dummy1", "eth0"), ("eth1", "eth1")] {
         let tracked = format!("track_interface {{\n{arriving}\n}}");
         let text = instance("one", &tracked, &format!("192.0.2.1 dev {device}"));
@@ -185,14 +185,14 @@ fn clients_arrive_on_no_device_that_only_holds_an_address() {
 }
 
 #[test]
-fn an_address_on_another_device_is_told_and_left_out() {
+fn reports_and_skips_vip_on_another_interface() {
     let other = instance("in", "", "10.0.0.1/24").replace("eth0", "eth1");
     let (definition, told) = read(keepalived, &(instance("out", "", "192.0.2.1") + &other));
     assert_eq!(definition.vips.len(), 1);
     assert!(told.contains("f:12: 10.0.0.1 is on the interface eth1"), "{told}");
 }
 
-/// A script `s` with these settings, and an instance with this entry in its `track_script`.
+/// Builds a config with a script `s` that has these settings, and an instance with this entry in its `track_script`.
 fn tracking(script: &str, entry: &str) -> String {
     format!("vrrp_script s {{\n{script}\n}}\n")
         + &instance("one", &format!("track_script {{\n{entry}\n}}"), "192.0.2.1")
@@ -210,7 +210,7 @@ fn asked(text: &str) -> String {
 }
 
 #[test]
-fn a_script_counts_the_other_way_round() {
+fn reverse_inverts_script_result() {
     for (weight, entry, expected) in [
         ("", "s weight 5 reverse", "/bin/sh -c ! /bin/busy"),
         ("weight 0 reverse", "s", "/bin/sh -c ! /bin/busy"),
@@ -222,7 +222,7 @@ fn a_script_counts_the_other_way_round() {
 }
 
 #[test]
-fn a_shell_runs_what_is_written_for_one() {
+fn scripts_with_shell_syntax_run_in_bash() {
     for (script, by_shell) in [
         ("ss -ltn | grep -q :25", true),
         ("</dev/tcp/::1/25", true),
@@ -248,7 +248,7 @@ fn a_shell_runs_what_is_written_for_one() {
 }
 
 #[test]
-fn words_that_keepalived_passes_over_are_told() {
+fn reports_words_that_keepalived_ignores() {
     let script = "script /bin/probe";
     for (text, part) in [
         (instance("one", "", "192.0.2.1 192.0.2.2/24"), "`192.0.2.2/24`"),
@@ -267,7 +267,7 @@ fn words_that_keepalived_passes_over_are_told() {
 }
 
 #[test]
-fn the_strict_mode_is_told_where_it_drops_packets() {
+fn reports_strict_mode_when_it_drops_packets() {
     for (global, own, lines) in [
         ("vrrp_strict", "", 1),
         ("", "strict_mode", 1),
@@ -283,7 +283,7 @@ fn the_strict_mode_is_told_where_it_drops_packets() {
 }
 
 #[test]
-fn what_works_differently_here_is_asked_for() {
+fn flags_behaviour_differences_for_review() {
     let with = |script: &str, own: &str| {
         tracking(&format!("script /bin/a\n{script}"), "s").replace("eth0", &format!("eth0\n{own}"))
     };
@@ -304,14 +304,14 @@ fn what_works_differently_here_is_asked_for() {
 }
 
 #[test]
-fn a_second_user_of_scripts_is_told() {
+fn reports_scripts_with_different_users() {
     let text = tracking("script /bin/a\nuser ann", "s\nt") + "vrrp_script t {\nscript /bin/b\nuser bob\n}\n";
     let (_, told) = read(keepalived, &text);
     assert!(told.lines().count() == 1 && told.contains("script t will run as ann instead of bob"), "{told}");
 }
 
 #[test]
-fn the_addresses_of_a_group_move_together() {
+fn sync_group_vips_fail_over_together() {
     let text = "vrrp_sync_group g {\ngroup {\ntwo\none\n}\n}\n".to_owned()
         + &instance("two", "", "192.0.2.2")
         + &tracking("script /bin/a", "s")
@@ -323,7 +323,7 @@ fn the_addresses_of_a_group_move_together() {
 }
 
 #[test]
-fn a_script_says_whether_a_director_is_fit() {
+fn tracked_script_becomes_director_check() {
     let checked = virtual_server("", "TCP_CHECK {\n}");
     let (definition, told) = read(keepalived, &(tracking("script /bin/a", "s") + &checked));
     assert_eq!((command(&definition.services[0]).as_str(), told.as_str()), ("/bin/a", ""));
@@ -333,7 +333,7 @@ fn a_script_says_whether_a_director_is_fit() {
 }
 
 #[test]
-fn an_address_that_is_there_twice_costs_no_service() {
+fn duplicate_vip_does_not_drop_a_service() {
     let text = instance("one", "state MASTER", "192.0.2.1\n192.0.2.1")
         + &instance("two", "", "192.0.2.1\n192.0.2.2");
     let (definition, told) = read(keepalived, &text);
@@ -342,7 +342,7 @@ fn an_address_that_is_there_twice_costs_no_service() {
 }
 
 #[test]
-fn an_address_beside_the_servers_gateway_is_told() {
+fn reports_extra_vip_on_server_network() {
     let inner = instance("in", "", "10.0.0.254\n10.0.0.253").replace("eth0", "eth1");
     let text = instance("out", "", "192.0.2.1") + &inner + &virtual_server("lb_kind NAT", "");
     let (_, told) = read(keepalived, &text);
@@ -350,7 +350,7 @@ fn an_address_beside_the_servers_gateway_is_told() {
 }
 
 #[test]
-fn high_priorities_are_crossed_too() {
+fn detects_crossed_priorities_above_the_default() {
     let two = |state: &str| {
         instance("north", &format!("state {state}\npriority 200"), "192.0.2.10")
             + &instance("south", "priority 150", "192.0.2.20")

@@ -1,4 +1,4 @@
-//! Examples, and a model of the kernel's table that carries changes out.
+//! Example-based tests, and property tests that apply changes to a model of the kernel's table.
 
 use proptest::prelude::*;
 
@@ -43,7 +43,7 @@ fn commands(present: &[Present], wanted: &[Service]) -> Vec<String> {
 }
 
 #[test]
-fn a_server_with_connections_is_drained_and_then_removed() {
+fn drains_server_before_removing_it() {
     let wanted = [service(80, "rr", &[(1, 1), (3, 1)])];
     let table = |weight, active| [present(service(80, "wlc", &[(1, 1), (2, weight)]), &[4, active])];
     assert_eq!(
@@ -61,7 +61,7 @@ fn a_server_with_connections_is_drained_and_then_removed() {
 }
 
 #[test]
-fn a_service_that_is_not_wanted_goes_when_nobody_uses_it() {
+fn removes_unwanted_service_once_idle() {
     let table = |active| [present(service(80, "rr", &[(1, 1), (2, 1)]), &[active, 0])];
     assert_eq!(
         commands(&table(1), &[]),
@@ -71,14 +71,14 @@ fn a_service_that_is_not_wanted_goes_when_nobody_uses_it() {
 }
 
 #[test]
-fn a_foreign_service_is_an_error_where_ours_belongs_and_else_left_alone() {
+fn foreign_service_is_ignored_unless_it_conflicts() {
     let table = [present(service(80, "rr", &[(1, 1)]), &[0])];
     let none = BTreeSet::new();
     assert_eq!(difference(&table, &[service(80, "rr", &[])], &none), Err(Foreign(vec![key(80)])));
     assert_eq!(difference(&table, &[], &none), Ok(Vec::new()));
 }
 
-/// Applies a change as the kernel would. No server in use may be removed.
+/// Applies a change as the kernel would, and asserts that no server in use is removed.
 fn carry_out(table: &mut Vec<Present>, change: &Change) {
     let at = |table: &Vec<Present>, key: &Key| table.iter().position(|p| p.service.key == *key);
     match change {
@@ -129,7 +129,7 @@ fn services() -> impl Strategy<Value = Vec<Service>> {
 
 proptest! {
     #[test]
-    fn the_wanted_table_comes_about_and_no_connection_breaks(
+    fn converges_without_breaking_connections(
         first in services(),
         wanted in services(),
         active in proptest::collection::vec(0..2_u32, 20),
@@ -152,7 +152,7 @@ proptest! {
         };
         changes.iter().for_each(|change| carry_out(&mut table, change));
         own.extend(wanted.iter().map(|service| service.key));
-        // A second difference is empty: only servers with connections are left over, and they take no new ones.
+        // A second diff is empty. The only leftover servers are those with connections, and they get no new ones.
         prop_assert!(difference(&table, &wanted, &own).unwrap().is_empty());
         for present in &table {
             if theirs.contains(present) {
