@@ -1,7 +1,7 @@
-//! Rules in the kernel's terms, still as plain data: the expressions that nf_tables runs.
+//! Lowers rules to the expressions that nf_tables executes, represented as plain data.
 //!
-//! The expressions are the ones that nft itself generates for the same text, in the same registers; a test
-//! holds the two side by side (`nft --debug=netlink`). Attribute numbers are libnftnl's.
+//! The expressions and registers are the same as those that nft generates for the same text, which a test verifies with
+//! `nft --debug=netlink`. Attribute numbers are those of libnftnl.
 
 mod expressions;
 mod objects;
@@ -13,7 +13,7 @@ use nftnl::nftnl_sys::{self as sys, libc};
 use self::expressions::*;
 use crate::model::*;
 
-/// One expression: libnftnl's name for it, and its attributes.
+/// A single expression, with its libnftnl name and attributes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Bytecode {
     pub name: &'static CStr,
@@ -23,13 +23,13 @@ pub(crate) struct Bytecode {
 /// The value of an attribute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Attribute {
-    /// A number in host order; libnftnl turns it into what the kernel wants.
+    /// A 32-bit integer in host byte order. libnftnl converts it as the kernel requires.
     U32(u32),
-    /// A number of one byte.
+    /// An 8-bit integer.
     U8(u8),
-    /// A number of eight bytes, such as a time in milliseconds.
+    /// A 64-bit integer, such as a time in milliseconds.
     U64(u64),
-    /// Bytes as they are compared with or written into the packet.
+    /// Raw bytes to compare with or write into the packet.
     Bytes(Vec<u8>),
     /// The name of a set or chain.
     Text(String),
@@ -38,13 +38,13 @@ pub(crate) enum Attribute {
 use Attribute::{Bytes, Text, U8, U32};
 
 const REG_VERDICT: u32 = libc::NFT_REG_VERDICT as u32;
-/// Register for the value of a statement.
+/// The register that holds a statement's value.
 const REG: u32 = libc::NFT_REG_1 as u32;
-/// The same register, behind its first four bytes.
+/// The second four-byte word of the same register.
 const REG_SECOND: u32 = libc::NFT_REG32_01 as u32;
-/// First of the four-byte registers, which number the words of the 16-byte ones.
+/// The first four-byte register. These registers alias the words of the 16-byte ones.
 const REG_WORDS: u32 = libc::NFT_REG32_00 as u32;
-/// Register for a second operand: data of a map, port of a translation.
+/// The register for a second operand, such as map data or a NAT port.
 const REG_DATA: u32 = libc::NFT_REG_2 as u32;
 /// Register for the input of a hash.
 const REG_HASHED: u32 = libc::NFT_REG_2 as u32;
@@ -54,17 +54,17 @@ const ETH_P_ARP: u16 = 0x0806;
 const ETH_P_IPV6: u16 = 0x86dd;
 const ARPHRD_ETHER: u16 = 1;
 
-/// Label 110 of a connection, among its 128.
+/// Bitmask for conntrack label 110, one of the 128 labels that a connection can have.
 const BEGUN_HERE: [u8; 16] = (1u128 << 110).to_ne_bytes();
 
-/// Test of the packet that must precede the read of a header field.
+/// The protocol match that must precede loading a header field.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Needs {
     Ethernet,
     Ethertype(u16),
-    /// An IP protocol, in frames of this ethertype; `None` for any.
+    /// An IP protocol within frames of this ethertype, or of any ethertype if `None`.
     Protocol(Option<u16>, u8),
-    /// Ports are taken on trust, see [`Base::Transport`].
+    /// No match is needed. Ports are loaded without checking the protocol (see [`Base::Transport`]).
     Nothing,
 }
 
@@ -77,7 +77,7 @@ struct Known {
 }
 
 impl Rule {
-    /// The expressions that the kernel runs for this rule.
+    /// Returns the expressions that the kernel executes for this rule.
     pub(crate) fn bytecode(&self, family: Family) -> Vec<Bytecode> {
         let mut known = Known { family, ethernet: false, ethertype: None, protocol: None };
         let mut code = Vec::new();
@@ -242,7 +242,7 @@ impl Verdict {
         Bytecode { name: c"immediate", attributes }
     }
 
-    /// The kernel's number of the verdict.
+    /// Returns the kernel's code for this verdict.
     pub(crate) fn number(&self) -> u32 {
         (match self {
             Self::Accept => libc::NF_ACCEPT,
@@ -363,9 +363,9 @@ impl Expr {
     }
 }
 
-/// linux/netfilter/nf_tables.h; libc does not have it.
+/// From linux/netfilter/nf_tables.h. The libc crate does not define it.
 pub(crate) const NFT_META_TIME_NS: i32 = 30;
-/// linux/netfilter/nf_tables.h, like the constants that follow.
+/// This and the following constants are from linux/netfilter/nf_tables.h.
 const NFT_HASH_JENKINS: u32 = 0;
 const NFT_NG_RANDOM: u32 = 1;
 const NFT_LIMIT_PKTS: u32 = 0;
@@ -376,32 +376,33 @@ const NFTA_FIB_F_IIF: u32 = 1 << 3;
 const NFTA_FIB_F_PRESENT: u32 = 1 << 5;
 const NFT_EXTHDR_F_PRESENT: u32 = 1;
 const NFT_EXTHDR_OP_IPV6: u32 = 0;
-/// linux/if_packet.h.
+/// From linux/if_packet.h.
 const PACKET_HOST: u8 = 0;
 const IPPROTO_FRAGMENT: u8 = 44;
 const IPPROTO_TCP: u8 = 6;
 const IPPROTO_UDP: u8 = 17;
-/// Ports, at the same place in every protocol that has them.
+/// The port fields, which are at the same offsets in every protocol that has ports.
 const SPORT: RawField = RawField { base: Base::Transport, offset: 0, len: 2 };
 const DPORT: RawField = RawField { base: Base::Transport, offset: 2, len: 2 };
-/// linux/tcp.h, the byte with the flags.
+/// Bits of the TCP flags byte, from linux/tcp.h.
 const TCP_FIN: u8 = 0x01;
 const TCP_SYN: u8 = 0x02;
 const TCP_RST: u8 = 0x04;
 const TCP_ACK: u8 = 0x10;
-/// linux/netfilter/nf_conntrack_common.h: NF_CT_STATE_BIT of IP_CT_ESTABLISHED and IP_CT_RELATED.
+/// NF_CT_STATE_BIT of IP_CT_ESTABLISHED and IP_CT_RELATED, from linux/netfilter/nf_conntrack_common.h.
 const CT_ESTABLISHED: u32 = 1 << 1;
 const CT_RELATED: u32 = 1 << 2;
-/// linux/netfilter/nf_conntrack_common.h.
+/// From linux/netfilter/nf_conntrack_common.h.
 const IPS_ASSURED: u32 = 1 << 2;
-/// IP_CT_DIR_REPLY of linux/netfilter/nf_conntrack_tuple_common.h.
+/// IP_CT_DIR_REPLY from linux/netfilter/nf_conntrack_tuple_common.h.
 const CT_DIRECTION_REPLY: u8 = 1;
 const IPS_DST_NAT: u32 = 1 << 5;
-/// linux/netfilter/nf_tables.h; libc does not have it.
+/// From linux/netfilter/nf_tables.h. The libc crate does not define it.
 const NFT_DYNSET_OP_DELETE: i32 = 2;
 
 impl Known {
-    /// Adds the tests that a field needs, once per rule: without them its bytes could mean something else.
+    /// Adds the protocol matches that a field depends on, once per rule. Without them, the same bytes could belong to
+    /// another protocol.
     fn require(&mut self, needs: Needs, code: &mut Vec<Bytecode>) {
         match needs {
             Needs::Ethernet if !self.ethernet => {
@@ -445,13 +446,13 @@ impl Known {
     }
 }
 
-/// The kernel's number for the family of a packet (linux/netfilter.h).
+/// Returns the kernel's protocol family number for an ethertype (see linux/netfilter.h).
 fn nfproto(ethertype: u16) -> u8 {
     (if ethertype == ETH_P_IP { libc::NFPROTO_IPV4 } else { libc::NFPROTO_IPV6 }) as u8
 }
 
 impl Field {
-    /// Place of the field, and the test that must precede its read.
+    /// Returns the location of the field and the match that must precede loading it.
     fn place(self) -> (RawField, Needs) {
         use Base::{Link, Network, Transport};
         let (base, offset, len, needs) = match self {
@@ -482,7 +483,7 @@ impl Field {
 }
 
 impl Base {
-    /// The kernel's number.
+    /// Returns the kernel's number for this payload base.
     pub(crate) fn number(self) -> u32 {
         (match self {
             Self::Link => libc::NFT_PAYLOAD_LL_HEADER,
@@ -493,7 +494,7 @@ impl Base {
 }
 
 impl Value {
-    /// The bytes as they stand in the register.
+    /// Returns the value's bytes as they appear in a register.
     fn bytes(&self) -> Vec<u8> {
         match self {
             Self::Mac(mac) => mac.0.to_vec(),
@@ -508,7 +509,7 @@ impl Value {
             Self::Zero4 => vec![0; 4],
             Self::Missing => vec![0],
             Self::Exists => 1u32.to_ne_bytes().to_vec(),
-            // Padded with zeros, so that longer names with this beginning do not match.
+            // Pad with zeros so that longer names with the same prefix do not match.
             Self::Name(name) => {
                 let mut bytes = name.clone().into_bytes();
                 bytes.resize(libc::IFNAMSIZ, 0);

@@ -1,21 +1,21 @@
-//! The kernel's `jhash`, and the slice of a client.
+//! Reimplements the kernel's `jhash` to compute a client's slice.
 //!
-//! The rules in the kernel say `jhash ip saddr mod S seed X`, or the same of other bytes; this module computes the
-//! same, so that `onemac owner` and the tests can predict what a kernel will do. Source of the algorithm: Bob Jenkins'
-//! lookup3 as in the kernel's `include/linux/jhash.h`; source of the scaling: `reciprocal_scale` in
-//! `include/linux/kernel.h`, used by `net/netfilter/nft_hash.c`.
+//! The kernel rules use `jhash ip saddr mod S seed X`, or the same hash of other fields. This module computes the same
+//! value so that `onemac owner` and the tests can predict the kernel's behaviour. The algorithm is Bob Jenkins'
+//! lookup3, as in the kernel's `include/linux/jhash.h`. The scaling is `reciprocal_scale` from
+//! `include/linux/kernel.h`, as used by `net/netfilter/nft_hash.c`.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use crate::Affinity;
 
-/// Start value of the three lanes, `JHASH_INITVAL` in `jhash.h`.
+/// Initial value of the three state words (`JHASH_INITVAL` in `jhash.h`).
 const INITVAL: u32 = 0xdead_beef;
 
-/// `jhash(key, length, initval)` of the kernel, over bytes as they stand in the packet.
+/// Computes the kernel's `jhash(key, length, initval)` over bytes in packet order.
 ///
-/// The kernel loads its words in the byte order of the machine; this follows little-endian machines,
-/// which are the ones that a cluster may mix (all hosts must agree, and the definition's digest says so).
+/// The kernel loads words in native byte order. This function matches little-endian machines, which are the ones that
+/// can be mixed in a cluster (all hosts must agree, as reflected in the config digest).
 pub(crate) fn jhash(key: &[u8], initval: u32) -> u32 {
     let seed = INITVAL.wrapping_add(key.len() as u32).wrapping_add(initval);
     let (mut a, mut b, mut c) = (seed, seed, seed);
@@ -69,16 +69,16 @@ fn finish(mut a: u32, mut b: u32, mut c: u32) -> u32 {
 }
 
 impl Affinity {
-    /// Returns the slice, `0..slices`, of a client: the hash of the fields that the affinity selects, scaled by
-    /// multiply-high. `port` is the client's TCP or UDP port, `None` for protocols without ports; only
-    /// [`Affinity::ClientPort`] looks at it.
+    /// Returns a client's slice in `0..slices`, by hashing the fields that the affinity selects and scaling the result
+    /// with a multiply-high. `port` is the client's TCP or UDP port, or `None` for protocols without ports. Only
+    /// [`Affinity::ClientPort`] uses it.
     ///
-    /// An IPv4-mapped IPv6 address is hashed as the 16 bytes that it is on the wire.
+    /// An IPv4-mapped IPv6 address is hashed as its full 16 bytes, as it appears on the wire.
     pub fn slice_of(self, client: IpAddr, port: Option<u16>, slices: u32, seed: u32) -> u32 {
         let hash = match (self, client, port) {
             (Self::ClientPort, IpAddr::V4(a), Some(port)) => jhash(&with_port::<8>(&a.octets(), port), seed),
             (Self::ClientPort, IpAddr::V6(a), Some(port)) => jhash(&with_port::<20>(&a.octets(), port), seed),
-            // The /24 network: the last byte is zero.
+            // Hash the /24 network by zeroing the last byte.
             (Self::Network, IpAddr::V4(a), _) => jhash(&(a & Ipv4Addr::new(255, 255, 255, 0)).octets(), seed),
             (Self::Network, IpAddr::V6(a), _) => jhash(&a.octets()[..8], seed),
             (_, IpAddr::V4(a), _) => jhash(&a.octets(), seed),
@@ -88,7 +88,7 @@ impl Affinity {
     }
 }
 
-/// An address and behind it a port as the rules have them in registers: filled up to a multiple of four bytes.
+/// Concatenates an address and a port as they are laid out in registers, padded to a multiple of four bytes.
 fn with_port<const LEN: usize>(address: &[u8], port: u16) -> [u8; LEN] {
     let mut key = [0; LEN];
     let (front, back) = key.split_at_mut(address.len());

@@ -1,12 +1,13 @@
-//! The nftables rules and sysctls that onemac needs, and how the rules are installed.
+//! Generates and installs the nftables rules that onemac needs, and lists the required sysctls.
 //!
-//! [`ruleset`] turns a [`Wanted`] into a [`model::Ruleset`]: plain ordered data, no kernel in sight.
-//! [`model::Ruleset::to_nft`] prints it as people type it; [`netlink::Netfilter`] installs the same data in one
-//! transaction and reads it back. `running` changes slices and renews the lease while the rules are installed.
-//! [`sysctl::wanted`] is the table of kernel settings, data only. [`firewall`] reads others' rules and tells which
-//! packets they drop. [`Affinity::slice_of`] tells the slice that the kernel's hash gives a client.
+//! [`ruleset`] turns a [`Wanted`] into a [`model::Ruleset`], which is plain ordered data and does not touch the kernel.
+//! [`model::Ruleset::to_nft`] prints it in nft syntax, and [`netlink::Netfilter`] installs the same data in one
+//! transaction and reads it back. `running` updates slices and renews the lease once the rules are installed.
+//! [`sysctl::wanted`] lists the kernel settings as data. [`firewall`] reads the rules of other software and determines
+//! which packets they drop. [`Affinity::slice_of`] computes the slice that the kernel's hash assigns to a client.
 //!
-//! Not here: the owners of slices (onemac-core decides), links and addresses, and the writing of sysctls (the agent's).
+//! This crate does not decide slice ownership, which is the job of onemac-core. Links, addresses and writing the
+//! sysctls are handled by the agent.
 
 mod bytecode;
 pub mod firewall;

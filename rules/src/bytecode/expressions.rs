@@ -1,4 +1,4 @@
-//! The single expressions that rules are put together from.
+//! Constructors for the individual expressions that make up a rule.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -20,8 +20,8 @@ pub(super) fn load(bytes: RawField, register: u32) -> Bytecode {
     }
 }
 
-/// The register that follows a value in a 16-byte register, numbered as nft does: as a 16-byte one where one begins
-/// there.
+/// Returns the register that follows a value loaded into a 16-byte register. As in nft, the 16-byte register number is
+/// used if the position is aligned to one.
 pub(super) fn behind(register: u32, bytes: RawField) -> u32 {
     let words = bytes.len.div_ceil(4);
     if words.is_multiple_of(4) { register + words / 4 } else { REG_WORDS + (register - REG) * 4 + words }
@@ -75,7 +75,7 @@ pub(super) fn lookup(set: &str) -> Bytecode {
     }
 }
 
-/// Changes a set, with the loaded value as the key.
+/// Applies a dynamic set operation, using the loaded value as the key.
 pub(super) fn remember(op: i32, set: &str) -> Bytecode {
     Bytecode {
         name: c"dynset",
@@ -87,7 +87,7 @@ pub(super) fn remember(op: i32, set: &str) -> Bytecode {
     }
 }
 
-/// Adds the loaded value to a map with this number, or removes it: the kernel wants the number in both cases.
+/// Adds the loaded value to a map with `number` as its data, or removes it. The kernel requires the data in both cases.
 pub(super) fn keep(op: i32, map: &str, number: u32, time: Option<Duration>) -> [Bytecode; 2] {
     let data = Bytecode {
         name: c"immediate",
@@ -103,7 +103,7 @@ pub(super) fn keep(op: i32, map: &str, number: u32, time: Option<Duration>) -> [
     [data, code]
 }
 
-/// Translates the destination or the source of the packet's connection; without an address only the port.
+/// Applies destination or source NAT to the packet's connection. Without an address, only the port is translated.
 pub(super) fn translate(kind: u32, address: Option<IpAddr>, port: Option<u16>) -> Vec<Bytecode> {
     let (family, bytes) = match address {
         Some(IpAddr::V4(a)) => (libc::NFPROTO_IPV4, Some(a.octets().to_vec())),
@@ -117,7 +117,7 @@ pub(super) fn translate(kind: u32, address: Option<IpAddr>, port: Option<u16>) -
     if let Some(bytes) = bytes {
         code.push(immediate(Bytes(bytes)));
         attributes.push((sys::NFTNL_EXPR_NAT_REG_ADDR_MIN, U32(REG)));
-        // The kernel adds this attribute where it is missing.
+        // The kernel would add this attribute itself if it were missing.
         attributes.push((sys::NFTNL_EXPR_NAT_REG_ADDR_MAX, U32(REG)));
         flags |= NF_NAT_RANGE_MAP_IPS;
     }
@@ -139,13 +139,13 @@ pub(super) fn translate(kind: u32, address: Option<IpAddr>, port: Option<u16>) -
     code
 }
 
-/// linux/netfilter/nf_tables.h and nf_nat.h.
+/// From linux/netfilter/nf_tables.h and nf_nat.h.
 pub(super) const NFT_NAT_SNAT: u32 = 0;
 pub(super) const NFT_NAT_DNAT: u32 = 1;
 const NF_NAT_RANGE_MAP_IPS: u32 = 1 << 0;
 const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 1 << 1;
 
-/// `reg & mask`.
+/// Computes `reg & mask`.
 pub(super) fn mask(register: u32, mask: &[u8]) -> Bytecode {
     Bytecode {
         name: c"bitwise",
@@ -160,7 +160,7 @@ pub(super) fn mask(register: u32, mask: &[u8]) -> Bytecode {
     }
 }
 
-/// Matches up to this many packets a second, and as many at once.
+/// Matches up to this many packets per second, with a burst of the same size.
 pub(super) fn limit(per_second: u32) -> Bytecode {
     Bytecode {
         name: c"limit",
@@ -174,7 +174,7 @@ pub(super) fn limit(per_second: u32) -> Bytecode {
     }
 }
 
-/// One if the packet has an IPv6 fragment header, else zero.
+/// Loads 1 if the packet has an IPv6 fragment header, and 0 otherwise.
 pub(super) fn fragment_header_present() -> Bytecode {
     Bytecode {
         name: c"exthdr",
@@ -189,7 +189,7 @@ pub(super) fn fragment_header_present() -> Bytecode {
     }
 }
 
-/// One if the route to the packet's source leaves by the device that the packet came in by, else zero.
+/// Loads 1 if the route to the packet's source uses the interface that the packet arrived on, and 0 otherwise.
 pub(super) fn routed_back() -> Bytecode {
     Bytecode {
         name: c"fib",
@@ -226,7 +226,7 @@ pub(super) fn immediate(data: Attribute) -> Bytecode {
     }
 }
 
-/// Writes into the packet. No checksum is updated, and none covers link-layer addresses.
+/// Writes into the packet without updating any checksum. Link-layer addresses are not covered by one.
 pub(super) fn store(bytes: RawField) -> Bytecode {
     Bytecode {
         name: c"payload",

@@ -1,4 +1,4 @@
-//! Sets and hooks in the kernel's terms: types, lengths, flags and numbers.
+//! Maps sets and hooks to the kernel's types, lengths, flags and numbers.
 
 use std::ffi::CStr;
 
@@ -6,7 +6,7 @@ use nftnl::nftnl_sys::libc;
 
 use crate::model::*;
 
-/// nft's numbers for the types of set keys (its datatype.h).
+/// nft's type IDs for set keys, from its datatype.h.
 const TYPE_INTEGER: u32 = 4;
 const TYPE_IPADDR: u32 = 7;
 const TYPE_IP6ADDR: u32 = 8;
@@ -19,14 +19,14 @@ const TYPE_CLASSID: u32 = 23;
 const TYPE_ICMP6_TYPE: u32 = 29;
 const TYPE_TIME: u32 = 43;
 const TYPE_IFINDEX: u32 = 20;
-/// Bits of each type in the type number of a key that has several.
+/// Number of bits per component in the type ID of a concatenated key.
 const TYPE_BITS: u32 = 6;
-/// linux/netfilter_arp.h.
+/// From linux/netfilter_arp.h.
 const NF_ARP_IN: u32 = 0;
 const NF_ARP_OUT: u32 = 1;
 
 impl KeyType {
-    /// nft's number for the type; the kernel only keeps it.
+    /// Returns nft's ID for this type. The kernel stores it without interpreting it.
     pub(crate) fn number(self) -> u32 {
         match self {
             Self::Ipv4 => TYPE_IPADDR,
@@ -63,7 +63,7 @@ impl KeyType {
 }
 
 impl Set {
-    /// Flags of the set in the kernel.
+    /// Returns the kernel flags for this set.
     pub(crate) fn flags(&self) -> u32 {
         let timeout = if self.timeout == Timeout::Never { 0 } else { libc::NFT_SET_TIMEOUT };
         let map = if self.data.is_some() { libc::NFT_SET_MAP } else { 0 };
@@ -73,10 +73,10 @@ impl Set {
 }
 
 impl DataType {
-    /// nft's number for the type, and the length in bytes.
+    /// Returns nft's ID for this type and its length in bytes.
     pub(crate) fn number_and_len(self) -> (u32, u32) {
         match self {
-            // linux/netfilter/nf_tables.h: NFT_DATA_VERDICT, and the size of one.
+            // NFT_DATA_VERDICT from linux/netfilter/nf_tables.h, and the size of a verdict.
             Self::Verdict => (0xffff_ff00, 16),
             Self::Mac => (TYPE_ETHERADDR, 6),
             Self::Mark => (TYPE_MARK, 4),
@@ -85,7 +85,7 @@ impl DataType {
 }
 
 impl Place {
-    /// The kernel's type of chains at this hook.
+    /// Returns the kernel's chain type for this hook.
     pub(crate) fn kind(&self) -> &'static CStr {
         match self {
             Self::Translation | Self::Masquerading => c"nat",
@@ -95,7 +95,7 @@ impl Place {
 }
 
 impl Hook {
-    /// The kernel's number of the hook. (`NF_INET_INGRESS` is another family's.)
+    /// Returns the kernel's hook number. Note that `NF_INET_INGRESS` belongs to a different family.
     pub(crate) fn number(&self) -> u32 {
         match self.place {
             Place::Ingress(_) => 0,
@@ -109,7 +109,7 @@ impl Hook {
         }
     }
 
-    /// Device of a netdev hook.
+    /// Returns the interface of a netdev hook.
     pub(crate) fn device(&self) -> Option<&str> {
         match &self.place {
             Place::Ingress(device) | Place::Egress(device) => Some(device),

@@ -1,9 +1,9 @@
-//! Tells whether the firewalls of this host let a packet in, and its answer out, and whether they send it elsewhere: reads other
-//! programs' rules and follows them as the kernel would.
+//! Determines whether this host's firewalls accept an incoming packet and its reply, and whether they redirect it. It
+//! reads the rules installed by other software and evaluates them as the kernel would.
 //!
-//! For a diagnosis, so the answer is "dropped" only if no rule on the way could have let the packet in. Conditions that
-//! cannot be evaluated here (a limit, a mark, a route) may match or not. nftables and iptables-nft are read; the older
-//! iptables keeps its rules elsewhere.
+//! The result is used for diagnostics, so a packet is only reported as dropped if no rule on its path could have
+//! accepted it. Conditions that cannot be evaluated here, such as limits, marks and routes, are treated as possibly
+//! matching. nftables and iptables-nft are supported, but legacy iptables stores its rules elsewhere.
 
 mod packet;
 mod read;
@@ -14,21 +14,21 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use self::packet::Packet;
 use self::step::{Match, Step, Verdict};
 
-/// Outcome of the rules for a packet.
+/// The outcome of evaluating the firewall rules for a packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fate {
     /// No rule drops it.
     Passes,
-    /// A base chain drops it, however the unknown conditions turn out.
+    /// A base chain drops it, regardless of any unknown conditions.
     Dropped {
-        /// The chain: `inet filter input`.
+        /// The chain that drops it, such as `inet filter input`.
         by: String,
     },
-    /// Depends on conditions that cannot be evaluated here.
+    /// The outcome depends on conditions that cannot be evaluated here.
     Unknown,
 }
 
-/// Other programs' rules for incoming packets and their answers.
+/// The rules that other software has installed for incoming packets and their replies.
 #[derive(Debug, Default)]
 pub struct Firewall {
     tables: Vec<Table>,
@@ -36,9 +36,9 @@ pub struct Firewall {
 
 #[derive(Debug, Default)]
 struct Table {
-    /// Family and name as nft shows them: `inet filter`.
+    /// The family and name as nft shows them, such as `inet filter`.
     name: String,
-    /// Whether the table sees IPv4, and IPv6.
+    /// Whether the table applies to IPv4 and to IPv6, respectively.
     sees: [bool; 2],
     chains: BTreeMap<String, Chain>,
     sets: BTreeMap<String, Set>,
@@ -50,44 +50,44 @@ struct Chain {
     rules: Vec<Vec<Step>>,
 }
 
-/// Properties of a chain that the kernel calls by itself.
+/// Properties of a base chain, which is attached to a kernel hook.
 #[derive(Clone, Copy, Debug)]
 struct Base {
     kind: Kind,
-    /// Number of the hook, and priority, by which the kernel orders the chains.
+    /// The hook number and priority, by which the kernel orders the chains.
     order: (u32, i32),
     /// Whether the policy is drop.
     drops: bool,
 }
 
-/// Packets for which a base chain decides.
+/// The packets that a base chain applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Incoming,
     Outgoing,
-    /// Incoming ones, whose destination it may change.
+    /// Incoming packets, whose destination the chain may rewrite.
     Translating,
 }
 
 #[derive(Debug, Default)]
 struct Set {
-    /// Whether its elements are the ends of intervals.
+    /// Whether the elements are interval boundaries.
     interval: bool,
-    /// Sorted by key; the end of an interval stands before a beginning with the same key.
+    /// The elements sorted by key. For equal keys, the end of an interval comes before the start of the next.
     elements: Vec<Element>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Element {
     key: Vec<u8>,
-    /// Whether an interval ends before this key.
+    /// Whether this key is the exclusive end of an interval.
     ends: bool,
-    /// Whether the element is an interval by itself, as in sets with keys of several fields.
+    /// Whether the element represents a whole interval, as in sets with concatenated keys.
     spans: bool,
     verdict: Option<Verdict>,
 }
 
-/// Possible ends of a packet's way through a chain, as far as they can be known.
+/// The ways in which a packet might leave a chain, as far as can be determined.
 #[derive(Clone, Copy, Debug, Default)]
 struct Exits {
     accepts: bool,
@@ -97,14 +97,14 @@ struct Exits {
     falls: bool,
 }
 
-/// Greatest depth of jumps that the kernel allows.
+/// The maximum jump depth that the kernel allows.
 const DEPTH: u32 = 16;
 
-/// Limit of the numbers that are tried as ports: each costs a way through the rules.
+/// Maximum number of candidate ports to try. Each requires a pass through the rules.
 const NUMBERS_MAX: usize = 4096;
 
 impl Firewall {
-    /// Returns the base chains of this kind that see a packet, in no order.
+    /// Returns the base chains of this kind that apply to a packet, in no particular order.
     fn bases(&self, packet: &Packet, kind: Kind) -> Vec<(Base, &Table, &String)> {
         let sees = |table: &&Table| table.sees[usize::from(packet.to.is_ipv6())];
         let chains = |table| {
@@ -114,13 +114,13 @@ impl Firewall {
         self.tables.iter().filter(sees).flat_map(chains).filter(|(base, ..)| base.kind == kind).collect()
     }
 
-    /// Whether a rule may send a packet for this host elsewhere, if conntrack sees the packet.
+    /// Whether a rule might redirect a packet addressed to this host, assuming that conntrack tracks it.
     pub fn translates(&self, packet: &Packet) -> bool {
         let bases = self.bases(packet, Kind::Translating);
         bases.iter().any(|(_, table, name)| table.walk(name, packet, DEPTH).translates)
     }
 
-    /// Returns the numbers in the rules for translation that may be ports; some are not.
+    /// Returns the numbers in the NAT rules that might be ports. The result can include false positives.
     pub fn translated_ports(&self) -> BTreeSet<u16> {
         let translates = |table: &&Table| {
             let kinds = table.chains.values().filter_map(|chain| chain.base);
@@ -129,7 +129,7 @@ impl Firewall {
         self.tables.iter().filter(translates).flat_map(Table::numbers).take(NUMBERS_MAX).collect()
     }
 
-    /// Follows a packet for this host, or its answer, through the rules.
+    /// Evaluates the rules for a packet addressed to this host, or for its reply.
     pub fn fate(&self, packet: &Packet) -> Fate {
         let kind = if packet.is_answer { Kind::Outgoing } else { Kind::Incoming };
         let mut bases = self.bases(packet, kind);
@@ -150,12 +150,12 @@ impl Firewall {
 }
 
 impl Table {
-    /// Returns all numbers of two bytes with which the rules compare.
+    /// Returns all 16-bit values that the rules compare against.
     fn numbers(&self) -> impl Iterator<Item = u16> {
         let of_step = |step: &Step| match step {
             Step::Compare { with, .. } => with.clone(),
             Step::Range { first, .. } => first.clone(),
-            // The first port of the destination's range, in host order.
+            // Extract the first port of the destination range, which is in host byte order.
             Step::Extension(name, of) if ["tcp", "udp"].contains(&name.as_str()) => {
                 let port = of.get(4..6).and_then(|port| port.try_into().ok()).map(u16::from_ne_bytes);
                 port.map(|port| port.to_be_bytes().to_vec()).unwrap_or_default()
@@ -163,7 +163,7 @@ impl Table {
             _ => Vec::new(),
         };
         let steps = self.chains.values().flat_map(|chain| &chain.rules).flatten().map(of_step);
-        // Each field of a key begins at a multiple of four bytes.
+        // Each field of a key is aligned to four bytes.
         let keys = self.sets.values().flat_map(|set| &set.elements).flat_map(|element| element.key.chunks(4));
         let keys = keys.map(|field| field.iter().copied().take(2).collect());
         steps.chain(keys).filter_map(|bytes| Some(u16::from_be_bytes(bytes.try_into().ok()?)))

@@ -1,4 +1,4 @@
-//! The packet that is followed, and the values that rules load from it.
+//! The simulated packet, and the values that rules load from it.
 
 use std::net::IpAddr;
 
@@ -6,35 +6,35 @@ use nftnl::nftnl_sys::libc;
 
 use crate::model::Protocol;
 
-/// The first packet of a client or of another host, as it comes in; or the answer to it, as it goes out.
+/// The first incoming packet from a client or another host, or the outgoing reply to it.
 #[derive(Clone, Debug)]
 pub struct Packet {
-    /// Whether this is the answer. The other fields describe the packet that it answers.
+    /// Whether this is the reply. The other fields always describe the original packet.
     pub is_answer: bool,
-    /// The device that it comes in by, by index and name; an answer goes out there.
+    /// The index and name of the interface on which the packet arrives and its reply leaves.
     pub device: (u32, String),
-    /// Sender; `None` for any, which leaves conditions on the sender unknown.
+    /// The source address, or `None` for any source, in which case conditions on the source are unknown.
     pub from: Option<IpAddr>,
-    /// An address of this host, or a shared one.
+    /// The destination, which is one of this host's addresses or a VIP.
     pub to: IpAddr,
     /// Transport protocol.
     pub protocol: Protocol,
     /// Destination port.
     pub port: u16,
-    /// Whether conntrack follows the packet; else its state is `untracked`.
+    /// Whether conntrack tracks the packet. If not, its state is `untracked`.
     pub tracked: bool,
 }
 
 /// A byte, if it is known.
 pub(super) type Byte = Option<u8>;
 
-/// Port of a client, as its system chooses one.
+/// A typical ephemeral client port.
 const CLIENT: u16 = 50_000;
 const ETHERNET: u16 = 1;
 const SYN: u8 = 2;
 const ACK: u8 = 16;
 
-/// linux/netfilter/nf_conntrack_common.h: values of `ct state`.
+/// Values of `ct state`, from linux/netfilter/nf_conntrack_common.h.
 const ESTABLISHED: u32 = 2;
 const NEW: u32 = 8;
 const UNTRACKED: u32 = 64;
@@ -43,7 +43,7 @@ const UNTRACKED: u32 = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Field {
     Meta(u32),
-    /// Bytes of the packet: base, offset, length.
+    /// Packet bytes, given by base, offset and length.
     Payload(u32, u32, u32),
     ConntrackState,
     ConntrackStatus,
@@ -72,8 +72,8 @@ impl Packet {
                 known(&state.to_ne_bytes())
             }
             Field::ConntrackStatus if self.is_answer => vec![None; 4],
-            // A first packet is not translated, expected or answered yet; these bits are in the first byte on
-            // little-endian machines.
+            // The first packet of a connection is not yet translated, expected or replied to. On little-endian
+            // machines, those bits are in the first byte.
             Field::ConntrackStatus if cfg!(target_endian = "little") => vec![Some(0), None, None, None],
             Field::ConntrackStatus | Field::Unknown => vec![None; 16],
         }
@@ -81,7 +81,7 @@ impl Packet {
 
     fn meta(&self, key: i32) -> Option<Vec<u8>> {
         let v6 = self.to.is_ipv6();
-        // Where a packet has no device, the kernel gives number 0 and an empty name.
+        // If a packet has no such interface, the kernel reports index 0 and an empty name.
         let device = |is_this: bool| if is_this { (self.device.0, self.device.1.as_str()) } else { (0, "") };
         let name = |is_this| {
             let mut name = device(is_this).1.as_bytes().to_vec();
@@ -118,7 +118,7 @@ impl Packet {
         if self.is_answer { [header, to, from].concat() } else { [header, from, to].concat() }
     }
 
-    /// Returns the ports of source and destination, if they are known. Some rules let clients in by their port.
+    /// Returns the source and destination ports, where known. Some rules accept clients based on their source port.
     pub(super) fn ports(&self) -> [Option<u16>; 2] {
         if self.is_answer { [Some(self.port), Some(CLIENT)] } else { [None, Some(self.port)] }
     }
@@ -134,7 +134,7 @@ impl Packet {
     }
 }
 
-/// The registers of nf_tables: four of 16 bytes, or sixteen of 4 in the same place.
+/// The nf_tables registers, addressable as four 16-byte registers or as sixteen 4-byte registers.
 pub(super) struct Registers([Byte; 64]);
 
 impl Registers {

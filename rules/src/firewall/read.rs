@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// Returns the kind of a chain of this type at this hook, if packets for this host or their answers pass it.
+/// Classifies a chain by its type and hook. Returns `None` unless packets for this host or their replies traverse it.
 fn kind(kind: &str, hook: u32) -> Option<Kind> {
     match (kind, hook as i32) {
         ("nat", libc::NF_INET_PRE_ROUTING) => Some(Kind::Translating),
@@ -29,7 +29,8 @@ fn kind(kind: &str, hook: u32) -> Option<Kind> {
 }
 
 impl Netfilter {
-    /// Reads other programs' rules for incoming packets and their answers. Needs CAP_NET_ADMIN.
+    /// Reads the rules that other software has installed for incoming packets and their replies. Requires
+    /// CAP_NET_ADMIN.
     pub fn firewall(&mut self) -> Result<Firewall, Error> {
         self.steadily(firewall).map(|(found, _)| found)
     }
@@ -68,7 +69,8 @@ fn read_rules(
     chains: &mut BTreeMap<String, Chain>,
 ) -> Result<(), Error> {
     read::each_rule(socket, home, None, &mut |rule, expressions| {
-        // SAFETY: rule and expressions are valid until this returns; what is kept is copied.
+        // SAFETY: The rule and its expressions are valid until this closure returns, and any data that we keep is
+        // copied.
         let (chain, steps) = unsafe {
             let chain = text(sys::nftnl_rule_get_str(rule, sys::NFTNL_RULE_CHAIN as u16));
             (chain, expressions.iter().map(|expression| step(*expression)).collect())
@@ -82,7 +84,8 @@ fn read_rules(
 /// # Safety
 /// `expression` must point to a valid expression.
 unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
-    // SAFETY: the caller vouches for the expression; each attribute belongs to the kind that was asked for before.
+    // SAFETY: The caller guarantees that the expression is valid. Each attribute is only read after checking that the
+    // expression is of the matching kind.
     unsafe {
         let number = |attribute: u32| sys::nftnl_expr_get_u32(expression, attribute as u16);
         let is_set = |attribute: u32| sys::nftnl_expr_is_set(expression, attribute as u16);
@@ -159,7 +162,7 @@ unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
     }
 }
 
-/// Reads the sets that rules of the table look into.
+/// Reads the sets that the table's rules refer to.
 fn read_sets(socket: &mut Socket, home: Home<'_>, table: &mut Table) -> Result<(), Error> {
     let steps = table.chains.values().flat_map(|chain| &chain.rules).flatten();
     let asked: Vec<&String> =
@@ -167,7 +170,7 @@ fn read_sets(socket: &mut Socket, home: Home<'_>, table: &mut Table) -> Result<(
     for set in read::sets(socket, home)?.iter().filter(|set| asked.contains(&&set.name)) {
         let mut elements = Vec::new();
         read::each_element(socket, home, &set.name, &mut |element| {
-            // SAFETY: the element is valid until this returns; what is kept is copied.
+            // SAFETY: The element is valid until this closure returns, and any data that we keep is copied.
             elements.push(unsafe { self::element(element) });
         })?;
         elements.sort_by(|a, b| a.key.cmp(&b.key).then(b.ends.cmp(&a.ends)));
@@ -180,7 +183,7 @@ fn read_sets(socket: &mut Socket, home: Home<'_>, table: &mut Table) -> Result<(
 /// # Safety
 /// `element` must point to a valid element.
 unsafe fn element(element: *mut sys::nftnl_set_elem) -> Element {
-    // SAFETY: the caller vouches for the element.
+    // SAFETY: The caller guarantees that the element is valid.
     unsafe {
         let is_set = |attribute: u32| sys::nftnl_set_elem_is_set(element, attribute as u16);
         let number = |attribute: u32| sys::nftnl_set_elem_get_u32(element, attribute as u16);

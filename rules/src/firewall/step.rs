@@ -1,4 +1,4 @@
-//! The expressions of a rule, one after the other.
+//! Evaluates the expressions of a rule in sequence.
 
 use nftnl::nftnl_sys::libc;
 
@@ -30,7 +30,7 @@ pub(super) enum Step {
         first: Vec<u8>,
         last: Vec<u8>,
     },
-    /// Looks a register up in a set, or in a map of verdicts.
+    /// Looks up a register in a set or verdict map.
     Lookup {
         register: u32,
         set: String,
@@ -38,9 +38,9 @@ pub(super) enum Step {
         verdict: bool,
     },
     Decide(Verdict),
-    /// A match of iptables, by name, with its parameters as the kernel has them.
+    /// An iptables match extension, with its name and its parameters in the kernel's binary format.
     Extension(String, Vec<u8>),
-    /// An expression that neither loads nor matches: a counter, a log line.
+    /// An expression that neither loads nor matches anything, such as a counter or log statement.
     Neutral,
     Unknown,
 }
@@ -53,9 +53,9 @@ pub(super) enum Verdict {
     Continue,
     Jump(String),
     Goto(String),
-    /// Sends the packet to another address or port.
+    /// Redirects the packet to another address or port.
     Translate,
-    /// Hands the packet to a program, or to an unknown target.
+    /// Passes the packet to userspace or to an unknown target.
     Unknown,
 }
 
@@ -84,7 +84,7 @@ impl Match {
 }
 
 impl Verdict {
-    /// The verdict with this number in netlink messages.
+    /// Converts a netlink verdict code.
     pub fn of(number: i32, chain: String) -> Self {
         match number {
             libc::NF_ACCEPT => Verdict::Accept,
@@ -99,7 +99,7 @@ impl Verdict {
 }
 
 impl Table {
-    /// Whether a rule matches, and its verdict.
+    /// Evaluates a rule, and returns whether it matches and its verdict.
     pub(super) fn judge(&self, rule: &[Step], packet: &Packet) -> (Match, Option<Verdict>) {
         let mut registers = Registers::new();
         let mut all = Match::Yes;
@@ -198,8 +198,8 @@ fn compare(bytes: &[Byte], operator: i32, with: &[u8]) -> Match {
     }
 }
 
-/// Evaluates the iptables matches that are common in firewalls of servers. Their parameters are the structures of
-/// linux/netfilter/xt_*.h, numbers in host order.
+/// Evaluates the iptables matches that are common in server firewalls. Their parameters are the structs from
+/// linux/netfilter/xt_*.h, with numbers in host byte order.
 fn extension(name: &str, parameters: &[u8], packet: &Packet) -> Match {
     let byte = |at: usize| parameters.get(at).copied();
     let number = |at: usize| Some(u16::from_ne_bytes([byte(at)?, byte(at + 1)?]));
@@ -234,17 +234,17 @@ fn ports(
             None => Match::Maybe,
         });
     }
-    // TCP flags and options are not evaluated: a rule that tests them matches only perhaps.
+    // TCP flags and options are not evaluated, so a rule that tests them is only a possible match.
     Some(if tcp && byte(9)? != 0 { all.min(Match::Maybe) } else { all })
 }
 
-/// Revision 1: ports one by one, or in pairs that are ranges.
+/// Evaluates revision 1 of `multiport`, which lists single ports and pairs of ports that form ranges.
 fn multiport(
     byte: &impl Fn(usize) -> Option<u8>,
     number: &impl Fn(usize) -> Option<u16>,
     packet: &Packet,
 ) -> Option<Match> {
-    // Source, destination, or either of them.
+    // The first byte selects the source port, the destination port, or either.
     let asked = (*packet.ports().get(usize::from(byte(0)?))?)?;
     let mut found = false;
     let mut first = None;
@@ -257,7 +257,7 @@ fn multiport(
     Some(Match::from(found).inverted(byte(47)? != 0))
 }
 
-/// Revisions 2 and 3, where only the state is asked for.
+/// Evaluates revisions 2 and 3 of `conntrack`, provided that only the state is matched.
 fn conntrack(number: &impl Fn(usize) -> Option<u16>, packet: &Packet) -> Option<Match> {
     const STATE: u16 = 1;
     const ALIAS: u16 = 1 << 13;

@@ -1,7 +1,7 @@
-//! A ruleset as plain ordered data, for the text printer and for netlink.
+//! Represents a ruleset as plain ordered data, used by both the text printer and the netlink encoder.
 //!
-//! The vocabulary is nft's own, cut down to the part that onemac uses. VIPs and slices get their meaning in `wanted`;
-//! only `netlink` touches a kernel.
+//! The terminology is that of nft, reduced to the subset that onemac uses. VIPs and slices are only given meaning in
+//! `wanted`, and only `netlink` talks to the kernel.
 
 mod rule;
 
@@ -14,7 +14,8 @@ use std::{
 
 pub use self::rule::*;
 
-/// Name of an agent's tables, which hold every object that it makes in nftables. Further agents of a host add `-NAME`.
+/// Name of the agent's tables, which hold all nftables objects that it creates. Additional instances on a host append
+/// `-NAME`.
 pub const TABLE: &str = "onemac";
 
 /// Whether a table of this name belongs to any agent.
@@ -22,17 +23,17 @@ pub fn is_agents_table(name: &str) -> bool {
     name.split('-').next() == Some(TABLE)
 }
 
-/// Counter of a rule.
+/// The values of a rule's counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counter {
     pub packets: u64,
     pub bytes: u64,
 }
 
-/// The counters of each chain, in the order of its rules.
+/// The counters of each chain, in rule order.
 pub(crate) type Counters = BTreeMap<String, Vec<Counter>>;
 
-/// An Ethernet address, six bytes as on the wire.
+/// An Ethernet address, as six bytes in network order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct MacAddr(pub [u8; 6]);
 
@@ -44,7 +45,8 @@ impl fmt::Display for MacAddr {
 }
 
 impl MacAddr {
-    /// Whether frames to it are for a group: no device has such an address, and none sends from one.
+    /// Whether this is a multicast or broadcast address. Such an address is never assigned to an interface or used as a
+    /// source.
     pub fn is_group(self) -> bool {
         self.0[0] & 1 != 0
     }
@@ -56,40 +58,40 @@ impl From<[u8; 6]> for MacAddr {
     }
 }
 
-/// All nftables objects that onemac needs, in the order in which they are made.
+/// All nftables objects that onemac needs, in creation order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ruleset {
-    /// The project's own tables. Others' tables are never named here.
+    /// onemac's own tables. Tables of other software never appear here.
     pub tables: Vec<Table>,
 }
 
 /// The protocol family of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Family {
-    /// Chains on one network device, before and after everything else the kernel does.
+    /// Chains attached to one interface, which run before and after all other kernel processing.
     Netdev,
     /// Chains in the path of IPv4 and IPv6 packets.
     Inet,
     /// Chains in the path of ARP packets.
     Arp,
-    /// Chains in the path of IPv4 packets; only others have such tables.
+    /// Chains in the path of IPv4 packets. Only other software uses this family.
     Ip,
-    /// The same for IPv6.
+    /// Chains in the path of IPv6 packets. Only other software uses this family.
     Ip6,
 }
 
-/// One table: sets first, then chains, as `nft list` shows them.
+/// A table. Sets come before chains, as in the output of `nft list`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
     /// Family of all its chains.
     pub family: Family,
     /// Its name, unique within the family.
     pub name: String,
-    /// One line for the reader of `nft list ruleset`, at most 127 bytes.
+    /// A one-line comment shown by `nft list ruleset`, at most 127 bytes.
     pub comment: String,
     /// Named sets.
     pub sets: Vec<Set>,
-    /// Chains; a chain may be named by rules that stand before it.
+    /// The chains. A rule may refer to a chain that is defined later.
     pub chains: Vec<Chain>,
 }
 
@@ -104,26 +106,26 @@ pub struct Set {
     pub size: Option<u32>,
     /// Whether its elements may expire.
     pub timeout: Timeout,
-    /// In a map, the type of its data, which every element has; `None` for a plain set.
+    /// The data type of a map, in which every element has data, or `None` for a plain set.
     pub data: Option<DataType>,
-    /// Source of its elements.
+    /// How elements are added to the set.
     pub filled: Filled,
-    /// One line for the reader of `nft list ruleset`, at most 127 bytes.
+    /// A one-line comment shown by `nft list ruleset`, at most 127 bytes.
     pub comment: String,
-    /// Purpose of the set: the comment line above it in the text.
+    /// The purpose of the set, printed as a comment above it in the text output.
     pub why: String,
     /// Its elements, without duplicates.
     pub elements: Vec<Element>,
 }
 
-/// Source of the elements of a set.
+/// How elements are added to a set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Filled {
-    /// Transactions.
+    /// Elements are added by transactions.
     ByCommits,
-    /// Rules, while packets pass. Such elements are neither compared nor removed.
+    /// Elements are added by rules as packets pass. They are neither compared nor removed.
     ByPackets,
-    /// Both. Such elements are not compared: there may be others a moment later.
+    /// Elements are added in both ways. They are not compared, because they can change at any moment.
     ByBoth,
 }
 
@@ -132,13 +134,13 @@ pub enum Filled {
 pub enum Timeout {
     /// No element expires.
     Never,
-    /// Elements that have a time of their own expire.
+    /// Only elements with their own timeout expire.
     Some,
-    /// All elements expire, after this time unless they have their own; whole milliseconds.
+    /// All elements expire after this duration, in whole milliseconds, unless they have their own timeout.
     All(Duration),
 }
 
-/// Type of the data of a map.
+/// The data type of a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataType {
     /// Verdicts.
@@ -149,7 +151,7 @@ pub enum DataType {
     Mark,
 }
 
-/// Type of the keys of a set: it decides the kernel's key length and how nft shows the elements.
+/// The key type of a set, which determines the key length in the kernel and how nft displays the elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyType {
     /// `type ipv4_addr`
@@ -170,19 +172,19 @@ pub enum KeyType {
     IcmpType,
     /// `type icmpv6_type`
     Icmpv6Type,
-    /// A 32-bit number below `of`, as `jhash … mod of` yields it.
+    /// A 32-bit number below `of`, as produced by `jhash … mod of`.
     ///
-    /// nft checks types: only a set or map of plain integers may follow `jhash`, and such a one can only be
-    /// declared with `typeof` an expression that has that type. `typeof jhash …` makes nft 1.0.6 crash
-    /// when it lists the set, and `type mark` is refused when the text is loaded, so the text says
-    /// `typeof numgen inc mod S`: a number generator over the same range.
+    /// nft checks types, so `jhash` can only be looked up in a set or map of plain integers, which must be declared as
+    /// the `typeof` an expression of that type. `typeof jhash …` crashes nft 1.0.6 when it lists the set, and `type
+    /// mark` is rejected when the text is loaded. The text therefore uses `typeof numgen inc mod S`, a number generator
+    /// with the same range.
     Slice {
         /// Number of slices, S.
         of: u32,
     },
     /// Raw bytes of the packet, `typeof @base,offset,length`.
     Raw(RawField),
-    /// Two such fields, one after the other, each filled up to a multiple of four bytes.
+    /// A concatenation of two raw fields, each padded to a multiple of four bytes.
     RawPair(RawField, RawField),
     /// `type inet_proto`
     Protocol,
@@ -203,7 +205,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// Its number in IP headers.
+    /// Returns the IP protocol number.
     pub fn number(self) -> u8 {
         match self {
             Self::Tcp => 6,
@@ -211,7 +213,7 @@ impl Protocol {
         }
     }
 
-    /// Its name as nft shows it.
+    /// Returns the protocol's name in nft syntax.
     pub fn name(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -223,15 +225,15 @@ impl Protocol {
 /// One element of a set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Element {
-    /// Its key; the variant must fit the set's [`KeyType`].
+    /// The key, whose variant must match the set's [`KeyType`].
     pub key: Key,
-    /// Time from the commit to its expiry, in whole milliseconds; `None` is for ever.
+    /// Time from the commit until the element expires, in whole milliseconds, or `None` if it never expires.
     pub timeout: Option<Duration>,
-    /// In a map, the data of the key; the variant must fit the set's [`DataType`].
+    /// The data of a map element, whose variant must match the set's [`DataType`].
     pub data: Option<Data>,
 }
 
-/// Data of a key in a map.
+/// The value associated with a key in a map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Data {
     /// Verdict for packets with this key.
@@ -242,7 +244,7 @@ pub enum Data {
     Mark(u32),
 }
 
-/// A key of a set.
+/// The key of a set element.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Key {
     /// An IPv4 address.
@@ -251,25 +253,25 @@ pub enum Key {
     Ipv6(Ipv6Addr),
     /// Wall-clock time, nanoseconds since 1970, a multiple of 512.
     UnixNs(u64),
-    /// A network device by its index.
+    /// An interface index.
     DeviceIndex(u32),
     /// An Ethernet address.
     Mac(MacAddr),
-    /// The number of a slice.
+    /// A slice number.
     Slice(u32),
-    /// A value of one byte with the name that nft gives it.
+    /// A one-byte value with its symbolic name in nft.
     Named(u8, &'static str),
-    /// A number in the machine's order.
+    /// A number in host byte order.
     Mark(u32),
     /// Raw bytes.
     Raw(Vec<u8>),
-    /// Two runs of raw bytes.
+    /// A concatenation of two raw byte strings.
     RawPair(Vec<u8>, Vec<u8>),
-    /// A protocol, and a port of it.
+    /// A protocol and port.
     ProtocolPort(Protocol, u16),
-    /// An IPv4 address, and a port there.
+    /// An IPv4 address and port.
     Ipv4Port(Ipv4Addr, u16),
-    /// An IPv6 address, and a port there.
+    /// An IPv6 address and port.
     Ipv6Port(Ipv6Addr, u16),
 }
 
@@ -278,59 +280,60 @@ pub enum Key {
 pub struct Chain {
     /// Its name, unique within the table.
     pub name: String,
-    /// Hook at which packets enter the chain; `None` for a chain that rules go to.
+    /// The hook of a base chain, or `None` for a regular chain that is only reached by jump or goto.
     pub hook: Option<Hook>,
-    /// One line for the reader of `nft list ruleset`, at most 127 bytes.
+    /// A one-line comment shown by `nft list ruleset`, at most 127 bytes.
     pub comment: String,
-    /// Purpose of the chain: the comment line above it in the text.
+    /// The purpose of the chain, printed as a comment above it in the text output.
     pub why: String,
     /// Its rules, in order.
     pub rules: Vec<Rule>,
 }
 
-/// The place in the packets' path where a base chain stands. The policy is always accept: a rule of ours that
-/// is missing must not cut the host off.
+/// Where a base chain is attached in the packet path. The policy is always accept, so that a missing rule cannot cut
+/// the host off from the network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hook {
-    /// The hook, with its device.
+    /// The hook point, including the interface for netdev hooks.
     pub place: Place,
-    /// Order among the chains of the same hook, lower first.
+    /// Priority among the chains on the same hook. Lower values run first.
     pub priority: i32,
 }
 
 /// The hooks that we use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// netdev: frames that the device of that name has received.
+    /// netdev: frames received on the named interface.
     Ingress(String),
-    /// netdev: frames that the device of that name is about to send. Needs kernel 5.16.
+    /// netdev: frames about to be sent on the named interface. Requires kernel 5.16.
     Egress(String),
-    /// inet: packets that have come in, before routing.
+    /// inet: incoming packets, before routing.
     Prerouting,
     /// inet: packets for this host, after routing.
     Input,
     /// inet: packets that are about to leave, forwarded ones included.
     Postrouting,
-    /// inet: packets that this host has made.
+    /// inet: locally generated packets.
     Output,
-    /// inet: the first packets of connections that have come in, where their destination may be changed.
+    /// inet: the first packet of each incoming connection, where destination NAT can be applied.
     Translation,
-    /// inet: the same packets just before they leave, where their source may be changed.
+    /// inet: the first packet of each connection just before it leaves, where source NAT can be applied.
     Masquerading,
-    /// arp: packets that have come in.
+    /// arp: incoming packets.
     ArpInput,
-    /// arp: packets that this host has made.
+    /// arp: locally generated packets.
     ArpOutput,
 }
 
-/// A change of the elements of a set or map. The data of an element cannot be changed in place: it is removed and added again.
+/// A change to the elements of a set or map. An element's data cannot be modified in place, so the element is removed
+/// and added again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Edit {
     pub set: String,
     pub key: KeyType,
-    /// Whether all elements are removed first, known or not; needed where elements may have expired.
+    /// Whether to remove all existing elements first. This is needed if elements may have expired.
     pub flush: bool,
-    /// Elements to remove; each must be there.
+    /// The elements to remove, all of which must exist.
     pub out: Vec<Element>,
     pub into: Vec<Element>,
 }
@@ -341,7 +344,7 @@ impl Edit {
     }
 }
 
-/// A chain that comes or goes while the rest of its table stays. No rule may lead to it.
+/// Adds or removes a chain without touching the rest of its table. No rule may refer to the chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ChainEdit {
     Add(Chain),
@@ -349,7 +352,7 @@ pub(crate) enum ChainEdit {
 }
 
 impl Family {
-    /// Its name in nft syntax.
+    /// Returns the family's name in nft syntax.
     pub fn name(self) -> &'static str {
         match self {
             Self::Netdev => "netdev",
@@ -362,19 +365,19 @@ impl Family {
 }
 
 impl Ruleset {
-    /// The table of that family and name.
+    /// Returns the table with this family and name.
     pub fn table(&self, family: Family, name: &str) -> Option<&Table> {
         self.tables.iter().find(|t| t.family == family && t.name == name)
     }
 }
 
 impl Table {
-    /// The set of that name.
+    /// Returns the set with this name.
     pub fn set(&self, name: &str) -> Option<&Set> {
         self.sets.iter().find(|s| s.name == name)
     }
 
-    /// The chain of that name.
+    /// Returns the chain with this name.
     pub fn chain(&self, name: &str) -> Option<&Chain> {
         self.chains.iter().find(|c| c.name == name)
     }

@@ -1,4 +1,4 @@
-//! Rules: their tests of a packet, and their actions.
+//! The matches and actions that make up a rule.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -7,102 +7,105 @@ use std::{
 
 use super::MacAddr;
 
-/// One rule.
+/// An nftables rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// Reason for the rule: the comment line above it in the text. Not known to the kernel.
+    /// The reason for the rule, printed as a comment above it in the text output. It is not sent to the kernel.
     pub why: String,
-    /// Short form of the reason that the kernel keeps with the rule and `nft list ruleset` shows. Packets do not run
-    /// through it, so it costs nothing.
+    /// A short form of the reason, which the kernel stores with the rule and `nft list ruleset` shows. It has no effect
+    /// on packet processing speed.
     pub comment: Option<String>,
     /// Statements, evaluated from left to right until one does not match.
     pub statements: Vec<Statement>,
 }
 
-/// A part of a rule.
+/// A match or action within a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Statement {
-    /// `left op right`: goes on if it holds.
+    /// `left op right`: matches if the comparison is true.
     Compare(Expr, Op, Value),
-    /// `expr @set`: goes on if the set has the value.
+    /// `expr @set`: matches if the set contains the value.
     In(Expr, String),
-    /// `expr vmap @map`: the verdict that the map has for the value; goes on if it has none.
+    /// `expr vmap @map`: applies the map's verdict for the value. If there is none, evaluation continues.
     Vmap(Expr, String),
-    /// `add @set { expr }`: adds the value to the set; goes on unless the set is full.
+    /// `add @set { expr }`: adds the value to the set. Evaluation continues unless the set is full.
     Add(String, Expr),
-    /// `update @set { expr }`: the same, and its time begins anew.
+    /// `update @set { expr }`: like `add`, but also resets the element's timeout.
     Update(String, Expr),
-    /// `update @map { expr : number }`: maps the value to the number and restarts its time; goes on unless the map is
-    /// full. An existing number stays. Without a time the map's own applies.
+    /// `update @map { expr : number }`: maps the value to the number and resets its timeout. Evaluation continues
+    /// unless the map is full. An existing element keeps its number. If no timeout is given, the map's default applies.
     Keep(String, Expr, u32, Option<Duration>),
-    /// `delete @map { expr : number }`: removes the value from the map; goes on in any case.
+    /// `delete @map { expr : number }`: removes the value from the map. Evaluation always continues.
     Forget(String, Expr, u32),
     /// `field set address`: writes into the packet.
     SetMac(Field, MacAddr),
     /// `@base,offset,length set bytes`: writes a field that nft has no name for. No checksum is updated.
     SetRaw(RawField, Vec<u8>),
-    /// `field set expr map @map`: writes the address that the map has for the value; goes on only if there is one.
+    /// `field set expr map @map`: looks up the value in the map and writes the resulting address. Evaluation continues
+    /// only if the lookup succeeds.
     SetMacFrom(Field, Expr, String),
-    /// `meta pkttype set host`: as if the frame had been sent to this host's own address.
+    /// `meta pkttype set host`: treats the frame as if it had been sent to this host's own address.
     SetSentToHost,
     /// `meta mark set number`.
     SetMark(u32),
     /// `meta priority set number`.
     SetPriority(u32),
-    /// `meta mark set expr`; goes on only if the value can be had.
+    /// `meta mark set expr`. Evaluation continues only if the value can be loaded.
     SetMarkFrom(Expr),
-    /// `meta mark set expr map @map`; goes on only if the map has something for the value.
+    /// `meta mark set expr map @map`. Evaluation continues only if the map contains the value.
     SetMarkBy(Expr, String),
-    /// `tcp flags syn / fin,syn,rst,ack`: goes on with TCP segments that ask for a new connection.
+    /// `tcp flags syn / fin,syn,rst,ack`: matches TCP segments that open a new connection.
     TcpOpening,
-    /// `tcp flags fin,rst`: goes on with TCP segments that end a connection, or one direction of it.
+    /// `tcp flags fin,rst`: matches TCP segments that close a connection, or one direction of it.
     TcpClosing,
-    /// `tcp flags != syn / fin,syn,rst,ack`: goes on with TCP segments that do not ask for a new connection.
-    /// Beware of later fragments, of which the kernel reads some byte or other.
+    /// `tcp flags != syn / fin,syn,rst,ack`: matches TCP segments that do not open a new connection. Beware of
+    /// non-initial fragments, in which the kernel reads an arbitrary byte as the flags.
     NoTcpOpening,
-    /// `ct state established,related`: goes on with packets of a connection that conntrack knows.
+    /// `ct state established,related`: matches packets of a connection that conntrack already knows.
     Known,
-    /// `ct status assured`: goes on with packets of a connection whose handshake is complete, be it by this one.
+    /// `ct status assured`: matches packets of a connection whose handshake is complete, including the packet that
+    /// completes it.
     Assured,
-    /// `ct direction reply`: goes on with packets from the end that did not open the connection.
+    /// `ct direction reply`: matches packets from the side that did not open the connection.
     Answering,
-    /// `ct label set 110`: marks the connection as one that this host's own program has begun with this host.
+    /// `ct label set 110`: marks the connection as one that a local process opened to this same host.
     BeginHere,
-    /// `ct label 110`: goes on with packets of such a connection.
+    /// `ct label 110`: matches packets of a connection that a local process opened to this same host.
     BegunHere,
-    /// `ct status dnat`: goes on with packets of a connection whose destination was translated.
+    /// `ct status dnat`: matches packets of a connection whose destination was translated.
     Translated,
-    /// `dnat to address`, or `address:port`: the connection's packets go there from now on. The end of the rule.
+    /// `dnat to address` or `address:port`: rewrites the destination of the connection's packets. Terminates the rule.
     Translate(IpAddr, Option<u16>),
-    /// `dnat to :port`: changes only the port. Must follow a test of the protocol. The end of the rule.
+    /// `dnat to :port`: rewrites only the destination port. Must follow a protocol match. Terminates the rule.
     TranslatePort(u16),
-    /// `snat to address`, or `address:port`: the connection's packets come from there from now on. The end of the rule.
+    /// `snat to address` or `address:port`: rewrites the source of the connection's packets. Terminates the rule.
     TranslateSource(IpAddr, Option<u16>),
-    /// `masquerade`: the connection's packets leave with this host's own address as their source. The end of the rule.
+    /// `masquerade`: rewrites the source of the connection's packets to this host's own address. Terminates the rule.
     Masquerade,
     /// `notrack`: conntrack ignores the packet.
     NoTrack,
-    /// `fwd to iif`: sends the frame out as it stands, by the device that it came in by. The end of the rule.
+    /// `fwd to iif`: sends the frame as is through the interface that it arrived on. Terminates the rule.
     ForwardBack,
-    /// `fwd to index`: sends the frame out through the interface with this index. The end of the rule.
+    /// `fwd to index`: sends the frame out through the interface with this index. Terminates the rule.
     ///
-    /// The index is written as a number generator with one value. nft would list a plain index as the interface's name, and a
-    /// saved ruleset would then fail to load, with the host's firewall, wherever that interface does not exist yet.
+    /// The index is written as a number generator with a single value. nft would list a plain index as the interface's
+    /// name, and a saved ruleset, including the host's firewall, would then fail to load whenever that interface does
+    /// not exist yet.
     ForwardTo(u32),
-    /// `dup to iif`: sends a copy of the frame out as it stands, by the device that it came in by; goes on.
+    /// `dup to iif`: sends a copy of the frame as is through the interface that it arrived on. Evaluation continues.
     CopyBack,
-    /// `limit rate number/second burst number packets`: goes on for up to this many packets a second.
+    /// `limit rate number/second burst number packets`: matches up to this many packets per second.
     Limit(u32),
     /// Counts packets and bytes.
     Counter,
-    /// The end of the rule.
+    /// Applies a verdict, which terminates the rule.
     Verdict(Verdict),
 }
 
 /// How two values are compared, byte by byte in network order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Equal; nft leaves the sign away.
+    /// Equality. nft omits the operator.
     Eq,
     /// `!=`
     Ne,
@@ -115,42 +118,45 @@ pub enum Op {
 pub enum Expr {
     /// A header field that nft knows by name.
     Field(Field),
-    /// Two such fields, one after the other.
+    /// A concatenation of two named fields.
     FieldPair(Field, Field),
     /// Bytes that nft has no name for.
     Raw(RawField),
-    /// `@base,offset,length & mask`: some bits of two such bytes.
+    /// `@base,offset,length & mask`: a masked two-byte raw field.
     Bits(RawField, u16),
-    /// `@base,offset,length & mask`: some bits of four such bytes, which the kernel works out faster than those of two.
+    /// `@base,offset,length & mask`: a masked four-byte raw field, which the kernel evaluates faster than a two-byte
+    /// one.
     Bits4(RawField, u32),
-    /// Two runs of bytes, one after the other.
+    /// A concatenation of two raw fields.
     RawPair(RawField, RawField),
-    /// `meta l4proto . th dport`: the protocol, and the port that the packet goes to.
+    /// `meta l4proto . th dport`: the protocol and destination port.
     ProtocolPort,
-    /// `meta l4proto . th sport`: the protocol, and the port that the packet comes from.
+    /// `meta l4proto . th sport`: the protocol and source port.
     ProtocolFromPort,
     /// `jhash of mod modulus seed seed`: `(jhash(bytes, seed) * modulus) >> 32`.
     Jhash {
-        /// Input of the hash, bytes as on the wire.
+        /// The input to the hash, in network byte order.
         of: Hashed,
         /// Upper limit of the result, exclusive.
         modulus: u32,
         /// Initial value of the hash.
         seed: u32,
     },
-    /// `iif`: the index of the device that the packet came in by.
+    /// `iif`: the index of the interface that the packet arrived on.
     InputDevice,
-    /// `iifname`: the name of that device.
+    /// `iifname`: the name of the interface that the packet arrived on.
     InputName,
     /// `oifname`: the name of the interface through which the packet is routed.
     OutputName,
-    /// `meta priority`: the traffic class. Unlike the mark, it means nothing to other programs' routing and NAT rules.
+    /// `meta priority`: the traffic class. Unlike the mark, it does not affect the routing and NAT rules of other
+    /// software.
     Priority,
-    /// `fib saddr . iif oif`: whether the host sends to the packet's source by the device that it came in by.
+    /// `fib saddr . iif oif`: whether the route to the packet's source uses the interface that the packet arrived on.
     RoutedBack,
     /// `meta l4proto`: the protocol after IPv6's extension headers.
     L4Proto,
-    /// `meta pkttype`: kind of address that the frame was sent to: this host, broadcast, multicast, another host.
+    /// `meta pkttype`: whether the frame was addressed to this host, to broadcast, to a multicast group or to another
+    /// host.
     PacketType,
     /// `meta mark`.
     Mark,
@@ -160,38 +166,39 @@ pub enum Expr {
     Protocol,
     /// `ip frag-off & 0x3fff`: zero in packets that are not fragments.
     Ip4Fragment,
-    /// `ip frag-off & 0x1fff`: zero in packets that are whole and in first fragments.
+    /// `ip frag-off & 0x1fff`: zero in unfragmented packets and first fragments.
     Ip4FragmentOffset,
     /// `exthdr frag`: whether there is an IPv6 fragment header.
     Ip6Fragment,
-    /// `meta time & mask`: some bits of the wall-clock time in nanoseconds since 1970, none of the lowest nine.
+    /// `meta time & mask`: the masked wall-clock time in nanoseconds since 1970. The mask must not include the lowest
+    /// nine bits.
     TimeBits(u64),
 }
 
 /// Bytes of the packet that nft has no name for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RawField {
-    /// Header from which the offset counts.
+    /// The header that the offset is relative to.
     pub base: Base,
-    /// First byte, counted from `base`.
+    /// Offset of the first byte from `base`.
     pub offset: u32,
     /// Length in bytes.
     pub len: u32,
 }
 
-/// Header from which the offset of a payload expression counts.
+/// The header that the offset of a payload expression is relative to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Base {
     /// The Ethernet header, `@ll`.
     Link,
     /// The IP, IPv6 or ARP header, `@nh`.
     Network,
-    /// The header after that, `@th`. Beware of fragments that have no such header: on netdev hooks, kernel
-    /// 6.18 reads up to four bytes of it there all the same, and refuses more.
+    /// The transport header, `@th`. Beware of fragments that lack this header: on netdev hooks, kernel 6.18 still reads
+    /// up to four bytes from that position, and only fails for longer reads.
     Transport,
 }
 
-/// Bytes of the packet, by name or by place.
+/// Packet bytes, identified by field name or by offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     /// A named header field.
@@ -212,14 +219,14 @@ impl From<RawField> for Part {
     }
 }
 
-/// Input of a hash.
+/// The input to a hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hashed {
     /// One field.
     One(Part),
-    /// `bytes & 255.255.255.0`: an IPv4 address without its last byte, which is zero.
+    /// `bytes & 255.255.255.0`: an IPv4 address with its last byte zeroed.
     Masked(Part),
-    /// Two fields, one after the other, each filled up to a multiple of four bytes with zeros.
+    /// A concatenation of two fields, each zero-padded to a multiple of four bytes.
     Both(Part, Part),
 }
 
@@ -242,9 +249,9 @@ pub enum Field {
     ArpDaddrIp,
     IcmpType,
     Icmpv6Type,
-    /// The port that a packet comes from, of any protocol that has ports.
+    /// The source port, for any protocol that has ports.
     ThSport,
-    /// The port that a packet goes to, likewise.
+    /// The destination port, for any protocol that has ports.
     ThDport,
     TcpSport,
     TcpDport,
@@ -261,39 +268,39 @@ pub enum Value {
     Ipv4(Ipv4Addr),
     /// An IPv6 address.
     Ipv6(Ipv6Addr),
-    /// A value of one byte with the name that nft gives it.
+    /// A one-byte value with its symbolic name in nft.
     Named(u8, &'static str),
-    /// The same, of two bytes.
+    /// A two-byte value with its symbolic name in nft.
     Named2(u16, &'static str),
-    /// A number of two bytes.
+    /// A 16-bit number.
     Number2(u16),
-    /// A number in the machine's order, written in hexadecimal.
+    /// A number in host byte order, printed in hexadecimal.
     Number(u32),
     /// Raw bytes, written as one hexadecimal number.
     Raw(Vec<u8>),
-    /// Two bytes that are zero.
+    /// Two zero bytes.
     Zero,
-    /// Four bytes that are zero.
+    /// Four zero bytes.
     Zero4,
     /// Absence of a header.
     Missing,
     /// Presence of a header or a route.
     Exists,
-    /// The name of a network device.
+    /// An interface name.
     Name(String),
 }
 
-/// Decision of a rule about a packet.
+/// A rule's decision about a packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The packet leaves the table and goes on its way.
+    /// The packet leaves the table and continues through the network stack.
     Accept,
     /// The packet is dropped.
     Drop,
-    /// The packet goes to another chain and does not return.
+    /// Evaluation continues in another chain and does not return.
     Goto(String),
-    /// The packet goes to another chain, and then to the next rule.
+    /// Evaluation continues in another chain and then returns to the next rule.
     Jump(String),
-    /// The packet goes back to the rule after the jump.
+    /// Evaluation returns to the rule after the jump.
     Return,
 }

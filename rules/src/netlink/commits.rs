@@ -1,26 +1,27 @@
-//! Tells this process's nf_tables transactions from those of other programs.
+//! Distinguishes this process's nf_tables transactions from those of other processes.
 //!
-//! The kernel numbers all transactions of a network namespace. Several connections of this process may commit, each in
-//! a thread of its own. Their transactions are counted together here, so that none takes another's for that of a
-//! stranger.
+//! The kernel increments a generation number for every transaction in a network namespace. Several connections in this
+//! process may commit, each from its own thread. Their transactions are counted together here, so that no connection
+//! mistakes another's commit for an external change.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::{Error, Socket, read};
 
-/// The count that the connections of this process share.
+/// A transaction counter shared by all connections of this process.
 #[derive(Clone, Default)]
 pub struct Commits(Arc<Mutex<Count>>);
 
 #[derive(Default)]
 pub(super) struct Count {
-    /// Transactions that this process has committed.
+    /// Number of transactions that this process has committed.
     ours: u32,
-    /// The kernel's number after our last transaction; `None` while the changes of others are unknown.
+    /// The expected kernel generation after our last transaction, or `None` if there may be external changes that we
+    /// have not seen.
     expected: Option<u32>,
 }
 
-/// A moment in the kernel's count and in ours.
+/// A snapshot of the kernel's generation number and our own transaction count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Moment {
     pub generation: u32,
@@ -28,7 +29,7 @@ pub(crate) struct Moment {
 }
 
 impl Commits {
-    /// Runs `commit` and counts it if it succeeds. The numbers are locked meanwhile.
+    /// Runs `commit` while holding the counter's lock, and counts it if it succeeds.
     pub(super) fn commit(&self, commit: impl FnOnce() -> Result<(), Error>) -> Result<(), Error> {
         let mut count = self.lock();
         commit()?;
@@ -37,19 +38,19 @@ impl Commits {
         Ok(())
     }
 
-    /// Reads the kernel's number.
+    /// Takes a snapshot of the kernel's current generation and our own count.
     pub(super) fn now(&self, socket: &mut Socket) -> Result<Moment, Error> {
         let count = self.lock();
         Ok(Moment { generation: read::generation(socket)?, ours: count.ours })
     }
 
-    /// Records that the kernel's state at that moment is known, or, for `None`, that it is not.
+    /// Records that the kernel's state was known as of the given snapshot. `None` marks the state as unknown.
     pub(crate) fn known(&self, at: Option<Moment>) {
         let mut count = self.lock();
         count.expected = at.map(|at| later(at.generation, count.ours.wrapping_sub(at.ours)));
     }
 
-    /// Whether another program has committed since the last known state.
+    /// Whether another process has committed since the state was last known.
     pub(super) fn disturbed(&self, socket: &mut Socket) -> Result<bool, Error> {
         let count = self.lock();
         Ok(count.expected != Some(read::generation(socket)?))
@@ -60,7 +61,7 @@ impl Commits {
     }
 }
 
-/// Adds to a generation number, as the kernel does: it skips zero.
+/// Advances a generation number, skipping zero as the kernel does.
 fn later(generation: u32, by: u32) -> u32 {
     generation.checked_add(by).unwrap_or_else(|| generation.wrapping_add(by) + 1)
 }
@@ -70,10 +71,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commits_beside_a_verification_are_not_taken_for_those_of_others() {
+    fn own_commits_during_verification_are_not_external_changes() {
         let commits = Commits::default();
         let begun = Moment { generation: 10, ours: commits.lock().ours };
-        // Another connection of ours commits while the first one reads.
+        // Another of our connections commits while the first one is reading.
         commits.commit(|| Ok(())).unwrap();
         commits.known(Some(begun));
         assert_eq!(commits.lock().expected, Some(11));
