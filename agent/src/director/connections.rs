@@ -1,5 +1,5 @@
-//! The connections of real servers that pass this host: their number and traffic for each server, and the clients whose
-//! datagrams need another server.
+//! Tracks real server connections that pass through this host. It counts connections and traffic per server, and finds
+//! the clients whose datagrams must be moved to another server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,17 +17,17 @@ use crate::control::messages::Traffic;
 /// Connections and traffic, by server.
 #[derive(Default)]
 pub struct Counted {
-    /// Living TCP connections.
+    /// Number of live TCP connections.
     pub living: BTreeMap<Key, u32>,
-    /// All traffic since the kernel counts.
+    /// Total traffic since the kernel started counting.
     pub traffic: BTreeMap<Key, Traffic>,
-    /// Fill level of the kernel's maps of connections, in per cent.
+    /// Utilisation of the kernel's connection maps, as a percentage.
     pub full_percent: u64,
-    /// Connections and clients that other directors would lead to another server, by service.
+    /// Connections and clients that other directors would forward to a different server, by service.
     pub astray: Vec<(String, KeptConnection)>,
 }
 
-/// Traffic to servers that nftables forwards.
+/// Returns the traffic that nftables has forwarded to each server.
 pub fn sent(
     services: &[(Service, Vec<Server>)],
     forwarded: &[Forward],
@@ -45,8 +45,8 @@ pub fn sent(
     Ok(traffic)
 }
 
-/// Counts living TCP connections by server, of services that nftables forwards, and finds those that other directors
-/// would lead to another server.
+/// Counts the live TCP connections per server for services forwarded by nftables, and finds those that other directors
+/// would forward to a different server.
 pub fn count(
     services: &[(Service, Vec<Server>)],
     vips: &[IpAddr],
@@ -67,14 +67,14 @@ pub fn count(
     let mut add = |method, kept: KeptConnection, lives: bool, is: &dyn Fn(&Server) -> bool| {
         let port = kept.at.1;
         let has = |service: &Service| service.ports.iter().any(|range| range.has(port));
-        // Several services may have the port, each at other addresses.
+        // Several services may use the same port on different addresses.
         let found = with(method).find(|(service, servers)| has(service) && servers.iter().any(is));
         let found = found.or_else(|| with(method).find(|(service, _)| service.ports.is_empty()));
         let Some((service, servers)) = found else { return };
         if let Some(server) = servers.iter().find(|server| is(server)) {
             *connections.entry(server.key(service)).or_default() += u32::from(lives);
             let kept = KeptConnection { server: forwards::number(server.address, server.port), ..kept };
-            // Only these connections can go on by way of another director.
+            // Only these connections can be continued through another director.
             let finds_back = method == Method::Direct
                 || service.backends.as_ref().is_some_and(|backends| backends.gateway.is_some());
             let moves = finds_back && server.address != ServerAddress::Local;
@@ -87,7 +87,7 @@ pub fn count(
         let forwarded = rules.forwarded()?;
         full_percent = forwarded.full_percent;
         let living = forwarded.connections.into_iter().map(|kept| (kept, true));
-        // Other directors need to know these too, for servers that still send.
+        // Other directors also need to know about closing connections, because their servers may still be sending.
         let ending = forwarded.ending.into_iter().map(|kept| (kept, false));
         for (kept, lives) in living.chain(ending) {
             let is_it = |server: &Server| forwards::number(server.address, server.port) == kept.server;
@@ -120,7 +120,7 @@ pub fn count(
     Ok(Counted { living: connections, full_percent, astray, ..Counted::default() })
 }
 
-/// Adds the connections of services that the kernel's IPVS forwards. Each may be several virtual services there.
+/// Adds the connections of services forwarded by IPVS. One service may consist of several IPVS virtual services.
 pub fn add_carried(to: &mut Counted, services: &[(Service, Vec<Server>)], carried: &[Carried]) {
     let mut counted = Counted::default();
     for one in carried {
@@ -140,9 +140,9 @@ pub fn add_carried(to: &mut Counted, services: &[(Service, Vec<Server>)], carrie
     to.traffic.extend(counted.traffic);
 }
 
-/// Deletes conntrack's entries for unhealthy servers. Else conntrack sends a client's datagrams to the server that got
-/// the first one, for as long as they go on, and a client that connects to a dead server goes on asking that one.
-/// `gone` are the servers whose connections are over.
+/// Deletes the conntrack entries for unhealthy servers. Otherwise conntrack would keep sending a client's datagrams to
+/// the server that received the first one, and a client connecting to a failed server would keep retrying that server.
+/// `gone` holds the servers that are down, whose established connections are deleted too.
 pub fn leave_ill_servers(
     services: &[(Service, Vec<Server>)],
     vips: &[IpAddr],
@@ -152,7 +152,7 @@ pub fn leave_ill_servers(
     for (service, servers) in services {
         let nat = service.backends.as_ref().is_some_and(|backends| backends.method == Method::Nat);
         let is_ill = |server: &&Server| server.removed || ill.contains(&server.key(service));
-        // If all are unhealthy, they go on as if they were healthy.
+        // If all servers are unhealthy, they keep receiving traffic as if they were healthy.
         if !nat || servers.iter().all(|server| is_ill(&server)) {
             continue;
         }

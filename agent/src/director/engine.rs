@@ -1,16 +1,16 @@
-//! Names the part of the kernel that forwards each service.
+//! Describes which kernel engine forwards each service.
 
 use std::collections::BTreeMap;
 
 use onemac_config::{Backends, Definition, Engine};
 
-/// Engine and method of each service with real servers, such as "ipvs (direct, for `scheduler: wlc`)".
+/// Returns the engine and method of each service that has real servers, such as "ipvs (direct, for `scheduler: wlc`)".
 pub fn told(definition: &Definition) -> BTreeMap<String, String> {
     let services = definition.services.iter();
     services.filter_map(|service| Some((service.name.clone(), of(service.backends.as_ref()?)))).collect()
 }
 
-/// The engine, the method, and the setting that has decided about the engine where the definition leaves the choice.
+/// Describes the engine and method and, if the engine was selected automatically, the setting that determined it.
 pub fn of(backends: &Backends) -> String {
     let why = match (backends.engine, backends.only_by_ipvs()) {
         (Engine::Auto, Some(setting)) => format!(", required by `{setting}`"),

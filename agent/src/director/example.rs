@@ -1,10 +1,10 @@
-//! Definitions for tests: the hosts `a` and `b` share an address of each IP version.
+//! Test configurations in which hosts `a` and `b` share one IPv4 VIP and one IPv6 VIP.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 
 use onemac_config::{Definition, Service};
 
-/// A definition whose one service `web` has these keys.
+/// Returns a configuration with a single service `web` that has the given keys.
 pub fn definition(keys: &str) -> Definition {
     let host = |name, last| format!("{{ name: {name}, gossip: \"192.0.2.{last}:7946\", interface: eth0 }}");
     let (a, b) = (host("a", 11), host("b", 12));
@@ -15,12 +15,12 @@ pub fn definition(keys: &str) -> Definition {
     onemac_config::parse("a", &text).unwrap()
 }
 
-/// A definition whose service `web` at port 80 has these keys in `backends`.
+/// Returns a configuration with a service `web` on port 80 that has the given keys under `backends`.
 pub fn forwarding(backends: &str) -> Definition {
     definition(&format!("ports: [80], backends: {{ {backends} }}"))
 }
 
-/// The service of such a definition.
+/// Returns the `web` service with the given keys under `backends`.
 pub fn web(backends: &str) -> Service {
     forwarding(backends).services.remove(0)
 }

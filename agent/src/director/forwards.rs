@@ -1,4 +1,4 @@
-//! The nft engine: turns a service and its servers into their forwarding by the rules.
+//! The nft engine, which converts a service and its real servers into forwarding rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,10 +14,10 @@ use onemac_rules::{
 use super::maglev;
 use super::pool::{self, Server, Target};
 
-/// Link-layer addresses of real servers, as far as they are known.
+/// Known link-layer addresses of real servers.
 pub type Neighbours = BTreeMap<IpAddr, MacAddr>;
 
-/// The cluster's hosts, which may be real servers by their addresses.
+/// Addresses of the cluster hosts, which may also be used as real servers.
 #[derive(Clone, Debug, Default)]
 pub struct Hosts {
     /// This host's own address.
@@ -31,18 +31,18 @@ impl Hosts {
         Hosts { own: Some(this.gossip.ip()), all }
     }
 
-    /// Whether the address is this host's.
+    /// Returns whether the address belongs to this host.
     pub fn is_here(&self, address: IpAddr) -> bool {
         self.own == Some(address)
     }
 
-    /// Whether the address is another host's.
+    /// Returns whether the address belongs to another cluster host.
     pub fn is_other(&self, address: IpAddr) -> bool {
         self.all.contains(&address) && !self.is_here(address)
     }
 }
 
-/// Whether hosts are real servers of each other, by their own addresses and the method `direct`.
+/// Returns whether cluster hosts act as each other's real servers, listed by their own addresses with method `direct`.
 pub fn among_servers(definition: &Definition) -> bool {
     let is_host = |address| matches!(address, ServerAddress::Ip(ip) if definition.is_host(ip));
     let backends = definition.services.iter().filter_map(|service| service.backends.as_ref());
@@ -50,14 +50,14 @@ pub fn among_servers(definition: &Definition) -> bool {
     direct.any(|backends| pool::addresses(backends).any(is_host))
 }
 
-/// Number of TCP connections of an IP version that are remembered on a machine with this memory. Each takes some 100
-/// bytes, so that is less than 1 % of it.
+/// Returns how many TCP connections to track per IP version on a machine with this much memory. At about 100 bytes
+/// each, they use less than 1 % of it.
 pub fn connections(memory_kib: u64) -> u32 {
     let one_in_16_kib = u32::try_from(memory_kib / 16).unwrap_or(u32::MAX).min(1 << 22);
     one_in_16_kib.next_power_of_two().max(1 << 18)
 }
 
-/// The forwarding of a definition at the start, when only some MAC addresses of its servers are known.
+/// Returns the initial forwarding rules for a configuration, when only some of the servers' MAC addresses are known.
 pub fn initial(definition: &Definition, hosts: &Hosts, neighbours: &Neighbours) -> Vec<Forward> {
     let of = |service: &Service| {
         let backends = service.backends.as_ref()?;
@@ -67,14 +67,15 @@ pub fn initial(definition: &Definition, hosts: &Hosts, neighbours: &Neighbours) 
     definition.services.iter().filter_map(of).collect()
 }
 
-/// The slots of a service once these healthy servers are all reached. Not for the rules: the MAC addresses are made up.
+/// Returns the slots that a service will have once all of these healthy servers are reachable. The MAC addresses are
+/// placeholders, so the result must not be installed as rules.
 pub fn coming(service: &Service, servers: &[Server]) -> Option<Forward> {
     let reached =
         servers.iter().filter_map(|server| Some((pool::ip(server.address)?, MacAddr([0; 6])))).collect();
     forward(service, &pool::targets(service.backends.as_ref()?, servers), &Hosts::default(), &reached)
 }
 
-/// The forwarding of one service by the rules; `None` if they take no part in it.
+/// Returns the forwarding rules for one service, or `None` if nftables is not involved in forwarding it.
 pub fn forward(
     service: &Service,
     targets: &[Target],
@@ -105,7 +106,7 @@ pub fn forward(
             ServerPlace::Address { address, port: target.port, masquerade: backends.snat }
         }
     };
-    // No client is sent to a server that does not answer for its address, unless there is no other.
+    // Do not send clients to a server whose address cannot be resolved, unless there is no other server.
     let reachable = |target: &Target| place(target) != ServerPlace::Unknown;
     let slots = |version| {
         let some_reachable = targets.iter().any(|t| *t.weight.of(version) > 0 && reachable(t));
@@ -140,7 +141,7 @@ pub fn forward(
     })
 }
 
-/// The services of `new` whose slots lead to other servers than in `old`.
+/// Returns the services in `new` whose slots map to different servers than in `old`.
 pub fn with_other_slots(old: &[Forward], new: &[Forward]) -> Vec<String> {
     let same = |new: &Forward, old: &Forward| {
         let ids = |of: &Forward| of.servers.iter().map(|server| server.id).collect::<Vec<_>>();
@@ -152,7 +153,8 @@ pub fn with_other_slots(old: &[Forward], new: &[Forward]) -> Vec<String> {
     changed.map(|new| new.service.clone()).collect()
 }
 
-/// The rules' part in forwarding by the kernel's IPVS: they mark packets, and take the answers that come by the gateway.
+/// Returns the nftables part of forwarding with IPVS, which marks packets and accepts the replies that arrive through
+/// the gateway.
 fn by_ipvs(service: &Service, backends: &Backends, targets: &[Target]) -> Option<Forward> {
     let answering = backends.method == Method::Nat && backends.gateway.is_some();
     if backends.fwmark.is_none() && !answering {
@@ -177,13 +179,15 @@ fn by_ipvs(service: &Service, backends: &Backends, targets: &[Target]) -> Option
     })
 }
 
-/// The servers whose persistent clients stay, by their places: those that get new clients, and drained ones.
+/// Returns the indices of the servers that keep their persistent clients: those that accept new clients, and drained
+/// ones.
 fn keeping(targets: &[Target]) -> Vec<u16> {
     let keeps = |target: &Target| target.keeps_clients || target.weight.v4 > 0 || target.weight.v6 > 0;
     (0..).zip(targets).filter(|(_, target)| keeps(target)).map(|(place, _)| place).collect()
 }
 
-/// Properties of a client that decide about its server. Schedulers that do not look at the client share out connections.
+/// Returns the client properties that are hashed to select a server. Schedulers that ignore the client distribute
+/// individual connections.
 fn by(backends: &Backends) -> Affinity {
     let with_port =
         backends.flags.iter().any(|flag| matches!(flag, Flag::ShPort | Flag::MhPort | Flag::Flag2));
@@ -195,7 +199,7 @@ fn by(backends: &Backends) -> Affinity {
     }
 }
 
-/// Name of a server, of letters, digits, dots and underscores.
+/// Returns a server name that contains only letters, digits, dots and underscores.
 fn name(target: &Target) -> String {
     let address = match target.address {
         ServerAddress::Local => "local".to_owned(),
@@ -207,7 +211,8 @@ fn name(target: &Target) -> String {
     }
 }
 
-/// Number by which connections remember a server: the same after a restart, 1 to 2^31 - 1.
+/// Returns the ID that connections use to refer to a server. It is stable across restarts and ranges from 1 to 2^31 -
+/// 1.
 pub fn number(address: ServerAddress, port: Option<u16>) -> u32 {
     let digest = blake3::hash(pool::print(address, port).as_bytes());
     digest.as_bytes().first_chunk().map_or(1, |bytes| u32::from_le_bytes(*bytes) >> 1).max(1)
@@ -232,10 +237,10 @@ mod tests {
     }
 
     #[test]
-    fn a_larger_machine_remembers_more_connections() {
+    fn connection_limit_scales_with_memory() {
         let gib = |gib: u64| connections(gib << 20);
         assert_eq!([0, 1, 8, 1000].map(gib), [262_144, 262_144, 524_288, 4_194_304]);
-        // The kernel keeps some memory for itself, not always the same.
+        // The kernel reserves a varying amount of memory for itself.
         assert_eq!(connections(7_900_000), gib(8));
     }
 
@@ -255,15 +260,16 @@ mod tests {
     }
 
     #[test]
-    fn a_server_whose_mac_address_is_unknown_gets_nobody_if_there_is_another() {
+    fn unresolved_server_is_used_only_as_last_resort() {
         let servers = "method: direct, servers: [{ address: 192.0.2.21 }, { address: 192.0.2.22 }]";
         assert_eq!(served(&forward_of(servers, &["192.0.2.22"]).slots4), [1]);
         assert_eq!(served(&forward_of(servers, &[]).slots4), [0, 1]);
     }
 
-    /// Another director may not know yet that the server has failed, and find the others' connections by the slots.
+    /// Another director may not know about the failure yet, and must still map the other servers' connections correctly
+    /// by their slots.
     #[test]
-    fn a_server_that_fails_moves_no_client_of_the_others() {
+    fn server_failure_does_not_remap_other_clients() {
         let servers =
             "{ address: 10.0.0.1 }, { address: 10.0.0.2, weight: 3 }, { address: 10.0.0.3, weight: 2 }";
         let service = &example::web(&format!("method: nat, servers: [{servers}]"));
@@ -286,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_among_the_servers_is_itself_here_and_a_director_elsewhere() {
+    fn cluster_host_is_local_server_or_remote_director() {
         let servers = "method: direct, servers: [{ address: 192.0.2.11 }, { address: 192.0.2.12 }, { address: 192.0.2.21 }]";
         let definition = example::forwarding(servers);
         assert!(among_servers(&definition) && definition.not_yet().is_empty());
@@ -301,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn what_decides_about_the_server() {
+    fn affinity_depends_on_scheduler_and_persistence() {
         let by = |more: &str| {
             forward_of(&format!("method: nat, servers: [{{ address: 10.0.0.1 }}], {more}"), &[]).by
         };

@@ -1,10 +1,10 @@
-//! Tests whether clients would get an answer from a real server.
+//! Checks whether a real server would respond to clients.
 //!
-//! A check at the server's own address does not tell: a server that lacks the shared address drops what its clients
-//! send, and one whose answers leave by another machine is not understood. So the director asks as a client's packets
-//! do. It sends the first segment of a connection, sees the answer on the wire, and takes the connection back. An
-//! ordinary connection would not do, since the shared address is the director's own, and no machine has the address of
-//! the client that it plays.
+//! A health check against the server's own address cannot show this. A server that lacks the VIP drops client packets,
+//! and replies that leave through another machine are not recognised by the client. The director therefore probes along
+//! the same path as client traffic: it sends a SYN, captures the reply from the interface, and resets the connection. A
+//! normal socket would not work, because the VIP is one of the director's own addresses and no machine has the address
+//! of the simulated client.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,32 +23,33 @@ use crate::kernel::addresses::socket_for;
 use crate::kernel::packet::PacketSocket;
 use crate::util::random;
 
-/// Bytes of a socket's buffer that a small frame takes at most, with the kernel's book-keeping.
+/// Maximum socket buffer space used by a small frame, in bytes, including kernel overhead.
 const ROOM_FOR_ONE: usize = 4096;
 
-/// Test of one server.
+/// A probe of one server.
 #[derive(Clone, Debug)]
 pub struct Question {
     pub key: Key,
     pub server: IpAddr,
-    /// Address and port at which it is to accept a connection.
+    /// Address and port on which the server should accept a connection.
     pub at: SocketAddr,
     pub way: Way,
 }
 
-/// Way by which packets get to the server.
+/// How packets are delivered to the server.
 #[derive(Clone, Copy, Debug)]
 pub enum Way {
-    /// `direct`: without translation, to its MAC address. Another director serves packets from this one's second address.
+    /// Method `direct`: sent untranslated to the server's MAC address. If the server is another director, it serves
+    /// packets that come from this director's secondary MAC address.
     Frame { to: MacAddr, is_director: bool },
-    /// `tunnel`: wrapped.
+    /// Method `tunnel`: encapsulated.
     Wrapped(Tunnel),
-    /// `nat`: by the kernel's routes, in the name of this client.
+    /// Method `nat`: routed by the kernel, with this client address as the source.
     Routed(IpAddr),
 }
 
-/// Tests all servers at once. Returns those whose answers come in by the device with this index, for this host or for
-/// the servers' gateway. Blocks for as long as `patience`.
+/// Probes all servers concurrently. Returns those whose replies arrive on the interface with index `device`, addressed
+/// to this host or to the servers' gateway. Blocks for up to `patience`.
 pub fn ask(
     device: u32,
     gateway: Option<MacAddr>,
@@ -56,20 +57,21 @@ pub fn ask(
     patience: Duration,
 ) -> io::Result<BTreeSet<Key>> {
     let socket = PacketSocket::open_for(device, libc::ETH_P_ALL as u16, &segment::accepting())?;
-    // No answer is read before all questions have left; the usual buffer has room for some 200.
+    // Replies are not read until all probes have been sent, and the default buffer only holds about 200.
     socket.set_buffers(ROOM_FOR_ONE * (questions.len() + 64));
     let wire = Wire { socket, mac: mac_of(device)? };
     let random = u32::from_le_bytes(random::bytes().map_err(io::Error::other)?);
-    // Ports outside the range from which the kernel takes its own, so that no real connection is hit.
+    // Use ports outside the kernel's ephemeral range, to avoid colliding with a real connection.
     let ports = 1024 + (random % 16_384) as u16..;
     let mut asked = Vec::new();
     for ((question, port), number) in questions.iter().zip(ports).zip(0..) {
         let Ok(client) = question.client() else { continue };
-        // Each has a sequence number of its own, by which its answer is known even if addresses were translated on the way.
+        // Give each probe a unique sequence number, so that its reply can be matched even if addresses were translated
+        // along the way.
         let sequence = random.wrapping_add(number << 16);
         let from = SocketAddr::new(client, port);
         let segment = Segment { from, to: question.at, sequence, flags: TcpFlags::SYN };
-        // If sending fails, no answer comes either.
+        // A send error simply shows up as a missing reply.
         let _ = wire.send(question, &segment);
         asked.push((question, segment));
     }
@@ -89,7 +91,7 @@ pub fn ask(
         };
         answered.extend(asked.iter().find(is_it).map(|(question, _)| question.key.clone()));
     }
-    // All are reset: those without an answer here may have answered by another way.
+    // Reset all connections, because a server whose reply did not arrive here may have replied over another path.
     for (question, segment) in &asked {
         let reset = Segment { sequence: segment.sequence.wrapping_add(1), flags: TcpFlags::RST, ..*segment };
         let _ = wire.send(question, &reset);
@@ -98,12 +100,12 @@ pub fn ask(
 }
 
 impl Question {
-    /// Address of the client in whose name the server is asked.
+    /// Returns the client address to use as the source of the probe.
     fn client(&self) -> io::Result<IpAddr> {
         if let Way::Routed(client) = self.way {
             return Ok(client);
         }
-        // The kernel tells the address from which it would speak to the server.
+        // Connect a socket to find out which source address the kernel would use for this server.
         let speaker = socket_for(self.server)?;
         speaker.connect((self.server, 9))?;
         Ok(speaker.local_addr()?.ip())
@@ -112,7 +114,7 @@ impl Question {
 
 struct Wire {
     socket: PacketSocket,
-    /// The device's own address; none if its packets are in no frames.
+    /// MAC address of the interface, or `None` if it has no link-layer header.
     mac: Option<MacAddr>,
 }
 
@@ -130,7 +132,7 @@ impl Wire {
         }
     }
 
-    /// The IP packet that came in, if the frame is for this host.
+    /// Returns the IP packet inside a received frame, if the frame is addressed to this host.
     fn packet<'a>(&self, frame: &'a [u8], gateway: Option<MacAddr>) -> Option<&'a [u8]> {
         let Some(own) = self.mac else { return Some(frame) };
         let to = MacAddr(*frame.first_chunk()?);
@@ -138,7 +140,7 @@ impl Wire {
     }
 }
 
-/// MAC address of a device; `None` for one without Ethernet, such as a tunnel's.
+/// Returns the MAC address of an interface, or `None` for a non-Ethernet interface such as a tunnel.
 fn mac_of(device: u32) -> io::Result<Option<MacAddr>> {
     let mut addresses = nix::ifaddrs::getifaddrs()?.filter_map(|address| address.address);
     let found = addresses.find_map(|address| {
@@ -148,7 +150,8 @@ fn mac_of(device: u32) -> io::Result<Option<MacAddr>> {
     Ok(found.addr().filter(|_| found.hatype() == libc::ARPHRD_ETHER).map(MacAddr))
 }
 
-/// Sends a packet wrapped as by the kernel's IPVS: RFC 2003, RFC 2784, and version 0 of GUE (draft-ietf-intarea-gue).
+/// Sends a packet with the same encapsulation as IPVS: RFC 2003, RFC 2784, or version 0 of GUE
+/// (draft-ietf-intarea-gue).
 fn wrapped(packet: &[u8], server: IpAddr, tunnel: Tunnel) -> io::Result<()> {
     let inner = if is_ipv4(packet) { libc::IPPROTO_IPIP } else { libc::IPPROTO_IPV6 };
     match tunnel {
@@ -163,7 +166,8 @@ fn wrapped(packet: &[u8], server: IpAddr, tunnel: Tunnel) -> io::Result<()> {
     }
 }
 
-/// Sends the payload of an IP packet of this protocol; with `IPPROTO_RAW` the header as well.
+/// Sends `bytes` as the payload of an IP packet with the given protocol. With `IPPROTO_RAW`, `bytes` includes the IP
+/// header.
 fn raw(bytes: &[u8], to: IpAddr, protocol: i32) -> io::Result<()> {
     let domain = if to.is_ipv4() { Domain::IPV4 } else { Domain::IPV6 };
     let socket = Socket::new(domain, Type::RAW, Some(Protocol::from(protocol)))?;

@@ -1,7 +1,8 @@
-//! The engine ipvs: keeps the kernel's table of virtual services as it is wanted.
+//! The IPVS engine, which keeps the kernel's virtual service table in the desired state.
 //!
-//! IPVS entries bear no names, so the engine remembers in the run directory which ones it made: before it makes them,
-//! so that `onemac clean` finds the entries of a killed agent. Another program's entry is never touched.
+//! IPVS entries have no names, so the engine records which ones it owns in the run directory. It does so before
+//! creating them, so that `onemac clean` can find the entries of a killed agent. Entries created by other software are
+//! never modified.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -26,14 +27,14 @@ use crate::observe::warnings::Warnings;
 use crate::storage::kernel_objects::{Remembered, make_directory};
 use crate::util::error::{Failure, Result};
 
-/// Fill levels at which an operator is told that the maps of connections fill up, and at which that is over, in per cent.
+/// Utilisation of the connection maps, as a percentage, at which the warning is raised and below which it is cleared.
 const FULL_PERCENT: u64 = 80;
 const CALM_PERCENT: u64 = 70;
 
-/// The entries that are ours.
+/// The entries owned by this agent.
 type Own = Remembered<BTreeSet<table::Key>>;
 
-/// The table of this host, shared by the thread that looks after real servers and the one that ends the agent.
+/// This host's IPVS table, shared between the real server worker thread and the thread that shuts the agent down.
 #[derive(Clone)]
 pub struct Table {
     run_dir: PathBuf,
@@ -45,12 +46,12 @@ enum State {
     /// No service needs the table.
     Off,
     On(Box<Engine>),
-    /// Everything was removed; nothing must be made any more.
+    /// Everything has been removed, and no more entries may be created.
     Ended,
 }
 
 impl Table {
-    /// Makes the table before clients come. An earlier agent's entries are taken over.
+    /// Sets up the table before clients arrive, adopting any entries left by a previous agent.
     pub fn start(run_dir: &Path, warnings: &Warnings, wanted: &Wanted) -> Result<Self> {
         let state = match wanted.services.is_empty() && open(run_dir)?.own.value.is_empty() {
             true => State::Off,
@@ -59,8 +60,8 @@ impl Table {
         Ok(Table { run_dir: run_dir.into(), warnings: warnings.clone(), state: Arc::new(Mutex::new(state)) })
     }
 
-    /// Makes the table as wanted now. To be called again and again: servers that are not wanted any more go when their
-    /// connections have ended.
+    /// Reconciles the table with `wanted`. Must be called repeatedly, because servers that are no longer wanted are
+    /// only removed once their connections have closed.
     pub fn follow(&self, wanted: &Wanted) {
         let mut state = self.state.lock();
         let followed = match &mut *state {
@@ -81,7 +82,7 @@ impl Table {
         }
     }
 
-    /// Sets the timeouts of idle connections. Services do not depend on them, so errors are only reported.
+    /// Sets the idle connection timeouts. Services do not depend on them, so errors are only reported.
     fn time_out(&self, engine: &mut Engine, wanted: &Wanted) {
         let Engine { ipvs, made, shared } = engine;
         let done = made.timeouts.follow(ipvs, wanted.general.timeouts.as_ref(), *shared);
@@ -90,8 +91,8 @@ impl Table {
         self.warnings.set_fault(&codes::IPVS_TIMEOUTS_NOT_SET, fault);
     }
 
-    /// Synchronises connections with other directors. Services do not depend on it, so errors are reported, and it is
-    /// tried again.
+    /// Configures connection synchronisation with other directors. Services do not depend on it, so errors are reported
+    /// and the setup is retried later.
     fn synchronise(&self, engine: &mut Engine, wanted: &Wanted) {
         let sync = wanted.general.sync.as_ref();
         let done = engine.made.synchronisation.follow(&mut engine.ipvs, sync);
@@ -106,7 +107,8 @@ impl Table {
         self.warnings.set_fault(&codes::IPVS_SYNC_FAILED, fault);
     }
 
-    /// Connections that find no room in the maps of nftables go by the hash.
+    /// Warns when the nftables connection maps are nearly full. Connections that do not fit are forwarded by hash
+    /// alone.
     pub fn warn_of_full_maps(&self, full_percent: u64) {
         let set = |fault| self.warnings.set_fault(&codes::CONNECTION_TABLE_FULL, fault);
         match full_percent {
@@ -116,7 +118,7 @@ impl Table {
         }
     }
 
-    /// Number of established connections of each real server of these services, and the traffic to it and back.
+    /// Returns the established connections and the traffic in both directions for each real server of these services.
     pub fn connections(&self, of: &[VirtualService]) -> Result<Vec<Carried>> {
         let State::On(engine) = &mut *self.state.lock() else { return Ok(Vec::new()) };
         let table = engine.ipvs.table().map_err(Failure::failed)?;
@@ -137,20 +139,20 @@ impl Table {
         Ok(all)
     }
 
-    /// Removes everything that agents have made, for good.
+    /// Permanently removes everything that this or an earlier agent has created.
     pub fn end(&self) -> Result<()> {
         match std::mem::replace(&mut *self.state.lock(), State::Ended) {
             State::On(mut engine) => engine.remove().map(drop),
-            // An earlier agent may have left something.
+            // A previous agent may have left entries behind.
             State::Off => clean(&self.run_dir).map(drop),
             State::Ended => Ok(()),
         }
     }
 }
 
-/// The part of a virtual service's connections that a real server has.
+/// One real server's share of a virtual service's connections and traffic.
 pub struct Carried {
-    /// The definition's service.
+    /// Name of the service in the configuration.
     pub service: String,
     pub address: IpAddr,
     pub port: u16,
@@ -158,7 +160,7 @@ pub struct Carried {
     pub traffic: Traffic,
 }
 
-/// Answers pass this host only with addresses that are translated.
+/// Converts IPVS counters. Reply counters are only included for NAT, since replies bypass this host otherwise.
 fn traffic(server: &Destination, Usage { traffic, .. }: &Usage) -> Traffic {
     let back = |count| Some(count).filter(|_| server.method == Method::Masquerade);
     Traffic {
@@ -170,21 +172,21 @@ fn traffic(server: &Destination, Usage { traffic, .. }: &Usage) -> Traffic {
     }
 }
 
-/// Wanted state of the table.
+/// Desired state of the IPVS table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wanted {
     pub services: Vec<VirtualService>,
-    /// Devices that lead to real servers whose answers go back through this host.
+    /// Interfaces leading to the real servers whose replies return through this host.
     devices: BTreeSet<String>,
     pub general: General,
 }
 
-/// Settings of the definition for the kernel's IPVS as a whole.
+/// Global IPVS settings from the configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct General {
-    /// Synchronisation of connections with other directors.
+    /// Connection synchronisation with other directors.
     sync: Option<ConnectionSync>,
-    /// Times after which idle connections are forgotten.
+    /// Timeouts after which idle connections expire.
     timeouts: Option<IpvsTimeouts>,
 }
 
@@ -195,7 +197,7 @@ impl From<&Definition> for General {
 }
 
 impl Wanted {
-    /// Finds the devices that the services need.
+    /// Creates the desired state, looking up the interfaces that the services need.
     pub async fn new(services: Vec<VirtualService>, general: General) -> Result<Self> {
         let translated = services.iter().flat_map(|service| &service.entry.destinations);
         let translated = translated.filter(|server| server.method == Method::Masquerade);
@@ -204,11 +206,11 @@ impl Wanted {
     }
 }
 
-/// The kernel's IPVS, and everything that the engine has made and changed there.
+/// A handle to IPVS, and a record of everything that the engine has created or changed there.
 struct Engine {
     ipvs: Ipvs,
     made: Made,
-    /// Whether other programs have virtual services too.
+    /// Whether other software also has virtual services.
     shared: bool,
 }
 
@@ -216,7 +218,7 @@ fn directory(run_dir: &Path) -> PathBuf {
     run_dir.join("ipvs")
 }
 
-/// Entries and settings that are remembered in the run directory.
+/// Entries and settings that are recorded in the run directory.
 struct Made {
     own: Own,
     sysctls: sysctl::Changed,
@@ -235,7 +237,7 @@ fn open(run_dir: &Path) -> Result<Made> {
 }
 
 impl Engine {
-    /// Makes the table as wanted, beside other programs' entries, and takes over an earlier agent's. If that fails, the
+    /// Sets up the table alongside other software's entries, and adopts those of a previous agent. On failure, the
     /// table is left as it was.
     fn start(run_dir: &Path, wanted: &Wanted) -> Result<Self> {
         let ipvs = Ipvs::open().map_err(Failure::failed)?;
@@ -245,7 +247,7 @@ impl Engine {
         match engine.follow(wanted) {
             Ok(_) => Ok(engine),
             Err(error) => {
-                // An earlier agent's entries may carry connections.
+                // Only roll back a fresh table, because a previous agent's entries may have live connections.
                 if new && let Err(undone) = engine.remove() {
                     tracing::error!("while cleaning up: {undone}");
                 }
@@ -254,8 +256,8 @@ impl Engine {
         }
     }
 
-    /// Makes the table as wanted now; returns the changes. Servers that are not wanted any more go when their
-    /// connections have ended, so this is to be called again and again.
+    /// Reconciles the table with `wanted` and returns the changes. Must be called repeatedly, because servers that are
+    /// no longer wanted are only removed once their connections have closed.
     fn follow(&mut self, wanted: &Wanted) -> Result<Vec<Change>> {
         let mut present = self.ipvs.table().map_err(Failure::failed)?;
         let all = present.iter().map(|present| present.service.key);
@@ -288,11 +290,11 @@ impl Engine {
         Ok(changes)
     }
 
-    /// Removes everything that agents have made, in use or not; returns what it was.
+    /// Removes everything that agents have created, even if it is in use, and returns a description of each item.
     fn remove(&mut self) -> Result<Vec<String>> {
         let own = std::mem::take(&mut self.made.own.value);
         let settings = self.made.sysctls.paths();
-        // A step that fails, as on a full disk, does not stop the others.
+        // Run all steps even if one of them fails, for example because the disk is full.
         let removed = self.ipvs.remove(own).map_err(Failure::failed);
         let saved = if removed.is_ok() { self.made.own.save() } else { Ok(()) };
         let synchronisation = self.made.synchronisation.stop(&mut self.ipvs);
@@ -312,7 +314,7 @@ impl Engine {
     }
 }
 
-/// Removes everything that an earlier agent has left; returns what it was.
+/// Removes everything left by a previous agent, and returns a description of each item.
 pub fn clean(run_dir: &Path) -> Result<Vec<String>> {
     let made = open(run_dir)?;
     let Made { own, sysctls, synchronisation, timeouts } = &made;
@@ -323,7 +325,7 @@ pub fn clean(run_dir: &Path) -> Result<Vec<String>> {
     Engine { ipvs: Ipvs::open().map_err(Failure::failed)?, made, shared: false }.remove()
 }
 
-/// Other programs' services that would get no packets any more: the kernel looks for a mark first.
+/// Returns other software's virtual services that ours would shadow, because the kernel matches firewall marks first.
 fn hidden(others: impl Iterator<Item = table::Key>, wanted: &[VirtualService]) -> Vec<table::Key> {
     let is_hidden = |other: &table::Key| {
         let table::Key::Address { address, protocol, port } = *other else { return false };
@@ -345,10 +347,10 @@ fn refused(Foreign(keys): &Foreign) -> Failure {
     Failure::failed(keys.iter().map(line).collect::<Vec<_>>().join("\n"))
 }
 
-/// Time after which other directors are told again of a connection that goes on, in seconds.
+/// Interval at which active connections are resent to the other directors, in seconds.
 const REFRESH_S: u32 = 10;
 
-/// The settings of the kernel's IPVS. `stranded`: persistence holds clients at a server that is unhealthy or removed.
+/// Returns the IPVS sysctls. `stranded` is true if persistence is keeping clients on an unhealthy or removed server.
 fn settings(Wanted { services, devices, general }: &Wanted, stranded: bool) -> Vec<Sysctl> {
     let setting = |name: &str, value, reason| Sysctl {
         path: format!("net/ipv4/vs/{name}"),
@@ -388,7 +390,7 @@ mod tests {
     use crate::director::virtual_services::{commands, defined};
 
     #[test]
-    fn a_definition_becomes_the_commands_that_an_operator_would_type() {
+    fn converts_config_to_ipvsadm_commands() {
         let wanted = defined(&example::definition(
             "ports: [80], vips: [192.0.2.25], backends: { method: nat, engine: ipvs, scheduler: mh, flags: [mh-port], \
              persistence: 300s, netmask: 255.255.255.0, \
@@ -407,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_hides_nobody_s_service() {
+    fn detects_services_shadowed_by_fwmark() {
         let backends = "{ method: direct, engine: ipvs, fwmark: 7, servers: [{ address: 192.0.2.21 }] }";
         let wanted = defined(&example::definition(&format!("ports: [80, 8000-8010], backends: {backends}")));
         let at = |address: &str, protocol, port| table::Key::Address {
@@ -427,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn maps_that_fill_up_are_warned_of_until_there_is_room() {
+    fn full_map_warning_has_hysteresis() {
         let state = Arc::new(Mutex::new(State::Off));
         let table = Table { run_dir: PathBuf::new(), warnings: Warnings::default(), state };
         let warned = [79, 80, 75, 69].map(|full_percent| {

@@ -1,4 +1,5 @@
-//! Decides which real servers get clients, by what is known of them and the time. It asks nobody and changes nothing.
+//! Decides which real servers get clients, based on their known state and the current time. This module performs no
+//! I/O.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,55 +26,56 @@ use super::virtual_services::{self, VirtualService};
 use crate::control::messages::{Backend, ClusterShare, UNTRIED};
 use crate::observe::conditions::Unhealthy;
 
-/// Minimum time for which a server that a reload removes is kept: connections are counted by then.
+/// Minimum time to keep a server that a reload has removed, so that its connections have been counted before it is
+/// forgotten.
 const FORMER: Duration = Duration::from_secs(60);
 
-/// The real servers of all services, as far as this host knows them.
+/// This host's view of the real servers of all services.
 #[derive(Default)]
 pub struct Judge {
     pub services: Vec<Service>,
     pub vips: Vec<IpAddr>,
     pub hosts: Hosts,
-    /// Directory from which checks find relative paths.
+    /// Base directory for relative paths in health checks.
     pub base: PathBuf,
     pub changes: Changes,
     known: BTreeMap<Key, ServerHealth>,
-    /// Servers that were unhealthy when the last agent ended.
+    /// Servers that were unhealthy when the previous agent exited.
     were_ill: BTreeSet<Key>,
-    /// Whether all others were healthy then.
+    /// Whether all other servers were healthy at that time.
     continued: bool,
-    /// Services of which every server has had a first result once.
+    /// Services for which every server has had its first check result.
     tried: BTreeSet<String>,
     /// Services that have lost their quorum.
     lacking: BTreeSet<String>,
-    /// Servers that the definition does not have any more, by service: they keep their connections.
+    /// Servers that have been removed from the configuration, by service. They keep their existing connections.
     pub former: BTreeSet<Key>,
-    /// Time at which a definition last came into force.
+    /// Time at which the current configuration became active.
     followed: Time,
-    /// Living TCP connections.
+    /// Number of live TCP connections per server.
     pub connections: BTreeMap<Key, u32>,
     pub meters: Meters,
 }
 
-/// A decision about all servers.
+/// The result of evaluating all servers.
 #[derive(Default)]
 pub struct Judgement {
-    /// State of the servers, for the loop.
+    /// State of the servers, for the event loop.
     pub servers: BTreeMap<String, Servers>,
-    /// Reason why this host cannot forward a service to any server; `None` if it can.
+    /// For each service, the reason why this host cannot forward it to any server, or `None` if it can.
     pub ill: BTreeMap<String, Option<String>>,
     /// Servers that get no clients because they are unhealthy.
     pub ill_servers: BTreeSet<Key>,
-    /// Servers whose connections are over.
+    /// Servers that are down, so that their connections are lost.
     pub gone: BTreeSet<Key>,
-    /// Changes of health that operators are told of.
+    /// Health changes to report to operators.
     pub health_changes: Vec<HealthChange>,
     pub forwards: Vec<Forward>,
     pub virtual_services: Vec<VirtualService>,
 }
 
 impl Judge {
-    /// Goes on with what the last agent knew.
+    /// Creates the state from what the previous agent saved.
     pub fn new(saved: &Saved, now: Time) -> Self {
         Judge {
             changes: saved.changes.clone(),
@@ -85,7 +87,8 @@ impl Judge {
         }
     }
 
-    /// Takes over a new definition. The servers of the former one are remembered; those that are still there do no harm.
+    /// Applies a new configuration. All servers of the previous one are recorded as former servers, which is harmless
+    /// for those that are still configured.
     pub fn follow(&mut self, services: Vec<Service>, now: Time) {
         self.followed = now;
         for old in std::mem::replace(&mut self.services, services) {
@@ -98,7 +101,7 @@ impl Judge {
         self.changes.servers_and_former(service, &self.former)
     }
 
-    /// Forgets the servers that a reload has removed when they have no connections left.
+    /// Forgets servers that a reload has removed, once they have no connections left.
     fn forget_former(&mut self, now: Time) {
         let Judge { former, connections, .. } = self;
         if now.since(self.followed) >= FORMER {
@@ -106,7 +109,7 @@ impl Judge {
         }
     }
 
-    /// The checks of exactly the servers that there are.
+    /// Updates the health state to match the current set of servers, and returns their check jobs.
     pub fn checks(&mut self, now: Time) -> Vec<Job> {
         let mut before = std::mem::take(&mut self.known);
         let mut jobs = Vec::new();
@@ -132,7 +135,8 @@ impl Judge {
                 let as_client = (remote && as_client::is_asked(service, backends)).then(|| {
                     match known.as_client.clone() {
                         Some(health) => health.continued(rules, now),
-                        // Healthy until a test fails, unless it was unhealthy before: most servers are as they should be.
+                        // Most servers are configured correctly, so assume that this one is healthy until a probe
+                        // fails, unless it was unhealthy before.
                         None => Health::known(rules, !was_ill, now),
                     }
                 });
@@ -140,7 +144,7 @@ impl Judge {
             }
         }
         if std::mem::take(&mut self.continued) {
-            // The last agent has served them.
+            // The previous agent was already serving these services.
             self.tried.extend(self.services.iter().map(|service| service.name.clone()));
         }
         jobs
@@ -152,7 +156,7 @@ impl Judge {
         let target = Target {
             addresses: match server.address {
                 ServerAddress::Ip(address) => vec![address],
-                // The kernel's IPVS would send a connection to the shared address to any of the servers.
+                // IPVS would forward a connection to the VIP to an arbitrary server, so use this host's own address.
                 ServerAddress::Local if by_ipvs => self.hosts.own.into_iter().collect(),
                 ServerAddress::Local => vips.clone(),
             },
@@ -168,7 +172,7 @@ impl Judge {
         Job { service: format!("{} {}", service.name, server.text()), check: check.clone(), target }
     }
 
-    /// Takes the result of a check.
+    /// Records a health check result.
     pub fn take(&mut self, Outcome { service, mut result, at, percentage }: Outcome) {
         let Some((service, server)) = service.split_once(' ') else { return };
         let of_service = self.services.iter().find(|known| known.name == service);
@@ -181,7 +185,7 @@ impl Judge {
         }
         let Some(known) = self.known.get_mut(&(service.to_owned(), server.to_owned())) else { return };
         let Some(health) = &mut known.health else { return };
-        // The first result is the start, and no recovery.
+        // The first result is the initial state and does not count as a recovery.
         let began = health.state() == State::Unknown;
         if health.checked(at, result.is_ok()) == Some(Change::Rose) {
             known.rose = Some(at).filter(|_| !began);
@@ -192,12 +196,12 @@ impl Judge {
         }
     }
 
-    /// Whether a server is tested in the name of clients.
+    /// Returns whether a server is probed through the client forwarding path.
     pub fn is_asked_as_client(&self, server: &Key) -> bool {
         self.known.get(server).is_some_and(|known| known.as_client.is_some())
     }
 
-    /// Takes the results of these tests.
+    /// Records the results of client probes.
     pub fn take_answers(&mut self, answers: &[(Key, bool)], now: Time) {
         for (key, answered) in answers {
             if let Some(health) = self.known.get_mut(key).and_then(|known| known.as_client.as_mut()) {
@@ -206,13 +210,13 @@ impl Judge {
         }
     }
 
-    /// Addresses of all servers, except this host's own.
+    /// Returns the addresses of all servers, excluding this host's own address.
     pub fn addresses(&self) -> BTreeSet<IpAddr> {
         let servers = self.services.iter().flat_map(|service| self.servers(service));
         self.elsewhere(servers.map(|server| server.address))
     }
 
-    /// Servers that are reached by their MAC address.
+    /// Returns the servers that are reached directly by MAC address.
     pub fn on_segment(&self) -> BTreeSet<IpAddr> {
         let backends = self.services.iter().filter_map(|service| Some((service, service.backends.as_ref()?)));
         let direct = backends.filter(|(_, backends)| backends.method == Method::Direct);
@@ -226,11 +230,11 @@ impl Judge {
         addresses.filter_map(pool::ip).filter(|ip| !self.hosts.is_here(*ip)).collect()
     }
 
-    /// Decides about all servers. `heard` tells of their machines.
+    /// Evaluates all servers. `heard` holds the neighbour state of their machines.
     pub fn judge(&mut self, heard: &Heard, now: Time) -> Judgement {
         self.forget_former(now);
         for known in self.known.values_mut() {
-            // A server that flapped was held out until now.
+            // The hold-down period of a flapping server has just ended.
             if known.health.as_mut().and_then(|health| health.tick(now)) == Some(Change::Rose) {
                 known.rose = Some(now);
             }
@@ -250,12 +254,13 @@ impl Judge {
                 server.warmth = warmth(known.rose, backends.slow_start, now);
                 server.wants = known.wants.unwrap_or(100);
                 let ill = why.as_deref().filter(|why| Unhealthy::decode(why).is_fault());
-                // A server that gets no clients is not reported as unhealthy, nor as healthy because of that.
+                // Do not report a server with weight 0 as unhealthy, and do not report it as recovered just because its
+                // weight is 0.
                 let is_told = server.weight > 0 || ill.is_none();
                 if is_told && let Some(is_ill) = known.change_to_tell(now, ill.is_some()) {
                     changed[usize::from(is_ill)].push((server.text(), ill.map(str::to_owned)));
                 }
-                // Its first try may be under way, or the question for its MAC address.
+                // The server's first check, or the resolution of its MAC address, may still be in progress.
                 let lasts = known.ill.is_some_and(|(_, told)| told);
                 untried |= why.is_some() && !lasts && server.weight > 0;
                 if why.is_some() {
@@ -271,7 +276,7 @@ impl Judge {
                     wants_percent: known.wants,
                     traffic: self.meters.of_server(&key).total,
                     per_second: self.meters.of_server(&key).per_second,
-                    // The loop adds what the other hosts tell.
+                    // The event loop adds the counts reported by the other hosts.
                     cluster: ClusterShare::default(),
                 });
             }
@@ -281,7 +286,7 @@ impl Judge {
                 all.health_changes.push(HealthChange { service: service.name.clone(), ill, servers });
             }
             let healthy = servers.iter().filter(|s| s.healthy && s.weight > 0).count();
-            // If no server is healthy, the fault may be this host's.
+            // If no server is healthy, the fault may be on this host, so do not treat any as down.
             for server in servers.iter_mut().filter(|_| healthy > 0) {
                 let key = server.key(&service);
                 let is_ill = self.known.get(&key).is_some_and(|known| known.ill.is_some());
@@ -289,8 +294,8 @@ impl Judge {
                 server.gone = is_silent || is_ill && !server.healthy && !backends.inhibit_on_failure;
                 all.gone.extend(server.gone.then_some(key));
             }
-            // Other directors know all servers already: with fewer, this host would send some connections to another
-            // server than they.
+            // Wait until every server has been checked. The other directors already know all of them, so with a partial
+            // set this host would send some connections to a different server than they do.
             if !untried {
                 self.tried.insert(service.name.clone());
             }
@@ -324,7 +329,7 @@ impl Judge {
     }
 }
 
-/// The service with the quorum that it needs now.
+/// Returns the service with the quorum that currently applies to it.
 fn at_present<'a>(service: &'a Service, lacking: &BTreeSet<String>) -> Cow<'a, Service> {
     let quorum = service.backends.as_ref().map(|backends| backends.quorum);
     let now = quorum.map(|quorum| pool::quorum_at_present(quorum, lacking.contains(&service.name)));
@@ -349,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_s_own_check_comes_before_that_of_all() {
+    fn per_server_check_overrides_shared_check() {
         let servers = "[{ address: 10.0.0.1, check: { type: udp } }, { address: 10.0.0.2 }]";
         let jobs = judge(&format!("check: {{ type: tcp }}, servers: {servers}")).checks(Time::default());
         let kinds: Vec<String> = jobs.iter().map(|job| format!("{:?}", job.check.kind)).collect();
@@ -357,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sorry_server_goes_when_the_quorum_and_more_are_there() {
+    fn sorry_server_follows_quorum_with_hysteresis() {
         let mut judge = judge(
             "check: { type: tcp, fall: 1, rise: 1 }, quorum: { weight: 3, hysteresis: 1 }, sorry: { address: 10.0.0.9 }, \
              servers: [{ address: 10.0.0.1, weight: 2 }, { address: 10.0.0.2 }, { address: 10.0.0.3 }]",
@@ -365,7 +370,7 @@ mod tests {
         let mut now = Time::default() + Duration::from_secs(100);
         judge.checks(now);
         let mut is_sorry = |well: [bool; 3]| {
-            // After a pause no server counts as one that flaps.
+            // Advance the clock far enough that no server counts as flapping.
             now = now + Duration::from_secs(3600);
             for (last, well) in (1..).zip(well) {
                 let service = format!("web 10.0.0.{last}");

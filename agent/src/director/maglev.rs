@@ -1,11 +1,11 @@
-//! Slots for clients, shared out among servers by Maglev hashing (Eisenbud et al., "Maglev: A Fast and Reliable Software
+//! Distributes client slots among servers using Maglev hashing (Eisenbud et al., "Maglev: A Fast and Reliable Software
 //! Network Load Balancer", NSDI 2016, section 3.4).
 //!
-//! The same servers with the same weights always have the same slots, on every host and after every restart. When one server
-//! goes, the others keep nearly all of theirs.
+//! The same servers and weights always produce the same slots, on every host and across restarts. When a server is
+//! removed, the others keep nearly all of their slots.
 
-/// For each of `slots` (a prime number) the place of its server in `servers`, which are names with their weights. Empty if
-/// no server has a weight.
+/// Returns the index into `servers` for each slot. `servers` holds names and weights, and `slots` must be a prime
+/// number. The result is empty if all weights are zero.
 pub fn slots(servers: &[(String, u16)], slots: u32) -> Vec<u16> {
     let heaviest = servers.iter().map(|(_, weight)| u32::from(*weight)).max().unwrap_or(0);
     if heaviest == 0 || slots < 2 {
@@ -16,13 +16,14 @@ pub fn slots(servers: &[(String, u16)], slots: u32) -> Vec<u16> {
         .filter(|(_, (_, weight))| *weight > 0)
         .map(|(place, (name, weight))| Permutation::new(place, name, u32::from(*weight), slots))
         .collect();
-    // If two servers want one slot, the order decides, which must not be that of the definition.
+    // The order decides which server wins a contested slot, so it must not depend on the order in the configuration.
     permutations.sort_by_key(|server| server.digest);
     let mut taken: Vec<Option<u16>> = vec![None; slots as usize];
     let mut free = slots;
     loop {
         for server in &mut permutations {
-            // The heaviest has a turn in every round, the others as often as their weights say.
+            // The server with the highest weight gets a turn in every round, and the others in proportion to their
+            // weights.
             server.credit += server.weight;
             if server.credit < heaviest {
                 continue;
@@ -44,8 +45,8 @@ pub fn slots(servers: &[(String, u16)], slots: u32) -> Vec<u16> {
     }
 }
 
-/// The same while some servers that `usual` has with a weight have none `now`: the others take over their slots, and keep
-/// all of their own.
+/// Assigns slots while some servers that have a weight in `usual` have none in `now`. The remaining servers take over
+/// those servers' slots and keep all of their own.
 pub fn slots_of_some(usual: &[(String, u16)], now: &[(String, u16)], slots: u32) -> Vec<u16> {
     let others = self::slots(now, slots);
     if others.is_empty() || usual == now {
@@ -56,7 +57,7 @@ pub fn slots_of_some(usual: &[(String, u16)], now: &[(String, u16)], slots: u32)
     all.map(|(usual, other)| if is_here(usual) { usual } else { other }).collect()
 }
 
-/// One server's way through the slots.
+/// The order in which one server visits the slots.
 struct Permutation {
     place: u16,
     weight: u32,
@@ -97,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_follow_the_weights() {
+    fn shares_are_proportional_to_weights() {
         let equal = shares(&slots(&servers(&[1; 7]), SLOTS), 7);
         assert!(equal.iter().all(|n| (144..=147).contains(n)), "{equal:?}");
         let weighted = shares(&slots(&servers(&[1, 2, 0, 4]), SLOTS), 4);
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_goes_takes_hardly_any_slot_of_the_others_with_it() {
+    fn removing_a_server_remaps_few_other_slots() {
         let before = slots(&servers(&[1; 10]), SLOTS);
         let mut without = servers(&[1; 10]);
         without[3].1 = 0;
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_the_servers_does_not_matter() {
+    fn slots_are_independent_of_server_order() {
         let names = |servers: &[(String, u16)]| -> Vec<String> {
             slots(servers, SLOTS).iter().map(|n| servers[usize::from(*n)].0.clone()).collect()
         };

@@ -1,6 +1,6 @@
-//! Traffic that passes this host to real servers and back: totals that never fall, and recent values per second.
+//! Monotonic totals and recent per-second rates of the traffic between this host and the real servers.
 //!
-//! The kernel's counters begin anew when rules or virtual services are made anew.
+//! The kernel's counters are reset whenever rules or virtual services are recreated.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::control::messages::Traffic;
 /// Traffic of one server, or of all servers of a service.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Meter {
-    /// The kernel's counters at the last reading.
+    /// Values of the kernel's counters at the last reading.
     last: Traffic,
     pub total: Traffic,
     pub per_second: Traffic,
@@ -26,7 +26,7 @@ pub struct Meters {
 }
 
 impl Meters {
-    /// Takes over the kernel's counters as of this time.
+    /// Updates the meters from the kernel's counters as read at `now`.
     pub fn take(&mut self, now: Time, counted: &BTreeMap<Key, Traffic>) {
         let passed = self.read.replace(now).map(|before| now.since(before).as_millis().max(1) as u64);
         let mut of_services: BTreeMap<&str, Traffic> = BTreeMap::new();
@@ -55,7 +55,8 @@ impl Meters {
 }
 
 impl Meter {
-    /// `passed`: time since the last reading, in milliseconds; `None` for the first, which yields no value per second.
+    /// Adds new traffic. `passed` is the time since the last reading in milliseconds, or `None` for the first reading,
+    /// which yields no rate.
     fn add(&mut self, more: Traffic, passed: Option<u64>) {
         self.total = more.with(self.total, u64::saturating_add);
         self.per_second = match passed {
@@ -72,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn totals_go_on_where_the_kernel_counts_anew_and_servers_go() {
+    fn totals_survive_counter_reset_and_server_removal() {
         let (start, mut meters) = (Time::default(), Meters::default());
         let mut count = |seconds, servers: &[(&str, u64)]| {
             let counted = servers.iter().map(|(server, connections)| {

@@ -1,15 +1,15 @@
-//! Director mode: services that are forwarded to real servers by the owner of each slice.
+//! Director mode, in which the owner of each slice forwards a service's traffic to real servers.
 //!
-//! [`pool`] says which servers of a service take clients now, and with which weights. [`virtual_services`] makes entries of
-//! the kernel's IPVS of that; [`forwards`] tells the nftables rules the same, with the slots of [`maglev`]. [`changes`] is what
-//! operators have changed at run time by each [`command`], [`saved`] what the next agent must know. All these are pure: they
-//! know only their arguments.
+//! [`pool`] determines which servers of a service currently take clients, and with what weights. [`virtual_services`]
+//! turns that into IPVS entries, and [`forwards`] turns it into nftables rules using the slots from [`maglev`].
+//! [`changes`] holds the runtime changes that operators have made with a [`command`], and [`saved`] holds the state
+//! that the next agent needs. All of these are pure and depend only on their arguments.
 //!
-//! [`as_client`] tests what the servers' checks do not tell: whether clients would get an answer.
+//! [`as_client`] checks something that the health checks cannot: whether clients would get a reply.
 //!
-//! [`judge`] decides about the servers by the results of checks, the state of their machines and the time; it is pure too.
-//! [`worker`] is a thread of ordinary priority that gets it these, follows MAC addresses and counts connections. It updates
-//! the kernel's rules by itself, and sends the loop [`updates`] of the servers' states.
+//! [`judge`], which is also pure, evaluates the servers from check results, the state of their machines and the current
+//! time. [`worker`] is a normal-priority thread that supplies those inputs, tracks MAC addresses and counts
+//! connections. It updates the kernel rules itself, and sends [`updates`] on the servers' states to the event loop.
 
 pub mod advice;
 pub mod as_client;

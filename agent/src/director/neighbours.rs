@@ -1,5 +1,5 @@
-//! Routes to real servers, and their MAC addresses. The kernel resolves and follows these: a datagram makes it ask, and
-//! its table is read.
+//! Routes to real servers and their MAC addresses. The kernel resolves and tracks the addresses: this module sends a
+//! datagram to trigger resolution and then reads the neighbour table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -24,51 +24,51 @@ use crate::util::error::Result;
 
 /// Port of the discard service.
 const DISCARD: u16 = 9;
-/// Time without an answer after which a machine counts as silent. The kernel asks once a second.
+/// Time without a reply after which a machine is considered unresponsive. The kernel sends one request per second.
 const SILENT: Duration = Duration::from_secs(2);
 
-/// Reads the kernel's table, and makes the kernel ask for machines.
+/// Reads the kernel's neighbour table and triggers address resolution.
 pub struct Watch {
     handle: Handle,
     pub heard: Heard,
 }
 
-/// Machines of real servers, as the kernel's table has shown them until now.
+/// State of the real servers' machines, accumulated from the kernel's neighbour table.
 #[derive(Debug, Default)]
 pub struct Heard {
-    /// Last MAC address of each server on the service device's segment: connections go on to it while the kernel asks
-    /// anew.
+    /// Last known MAC address of each server on the service network. Connections keep using it while the kernel
+    /// resolves the address again.
     pub known: Neighbours,
-    /// Servers there that answer for their addresses.
+    /// Servers on the service network that respond to address resolution.
     pub answering: BTreeSet<IpAddr>,
-    /// Servers, on any segment, whose machines have fallen silent.
+    /// Servers on any segment whose machines have stopped responding.
     pub silent: BTreeSet<IpAddr>,
-    /// Start of the kernel's vain questions.
+    /// When the kernel's unanswered requests for each address started.
     asked: BTreeMap<IpAddr, Time>,
 }
 
-/// Servers about which the kernel's table is read.
+/// The servers to look up in the kernel's neighbour table.
 #[derive(Debug, Default)]
 pub struct Watched {
-    /// Those that are reached by their MAC addresses, on the service device's segment.
+    /// Servers on the service network that are reached directly by MAC address.
     pub direct: BTreeSet<IpAddr>,
     pub all: BTreeSet<IpAddr>,
     pub ill: BTreeSet<IpAddr>,
 }
 
 impl Heard {
-    /// Takes over the table as of this time. `device` is the service device.
+    /// Updates the state from the neighbour table as read at `now`. `device` is the index of the service interface.
     fn take(&mut self, now: Time, table: &[Neighbour], device: Option<u32>, watched: &Watched) {
         self.silent.retain(|address| watched.all.contains(address));
         for address in &watched.all {
             let entries = || table.iter().filter(|one| one.address == *address).map(|one| &one.entry);
             let is_heard = entries().any(|entry| matches!(entry, Entry::Known { fresh: true, .. }));
             let has_failed = entries().any(|entry| matches!(entry, Entry::Failed));
-            // An old entry of another device, such as the shared gateway's, says nothing about this.
+            // A stale entry on another interface, such as the gateway interface, is irrelevant here.
             let is_asked = entries().any(|entry| matches!(entry, Entry::Asked));
             match (is_heard, has_failed, is_asked) {
                 (false, true, _) => drop(self.silent.insert(*address)),
-                // While packets come for a machine, the kernel begins anew as soon as it has failed.
+                // While packets keep arriving for a machine, the kernel restarts resolution as soon as it fails.
                 (false, false, true) => {
                     let since = *self.asked.entry(*address).or_insert(now);
                     if now.since(since) >= SILENT {
@@ -97,13 +97,13 @@ impl Heard {
 }
 
 impl Watch {
-    /// Must be called within the runtime that calls [`look`](Self::look).
+    /// Must be called from the runtime that will call [`look`](Self::look).
     pub fn open(known: Neighbours) -> Result<Self> {
         let heard = Heard { answering: known.keys().copied().collect(), known, ..Heard::default() };
         Ok(Watch { handle: rtnl::connect()?, heard })
     }
 
-    /// Reads the kernel's table, and makes the kernel ask for servers whose entries are not fresh.
+    /// Reads the neighbour table and triggers resolution for servers whose entries are stale.
     pub async fn look(&mut self, now: Time, device: &str, watched: &Watched) {
         if watched.all.is_empty() {
             return;
@@ -114,7 +114,7 @@ impl Watch {
         };
         let device = if_nametoindex(device).ok();
         self.heard.take(now, &table, device, watched);
-        // The kernel believes for half a minute that a machine is there.
+        // The kernel considers a machine reachable for about 30 seconds, so force a probe of unhealthy ones.
         let believed = |one: &&Neighbour| matches!(one.entry, Entry::Known { believed: true, .. });
         for one in table.iter().filter(believed).filter(|one| watched.ill.contains(&one.address)) {
             verify(&self.handle, one).await;
@@ -124,11 +124,12 @@ impl Watch {
             entries.any(|one| matches!(one.entry, Entry::Known { fresh: true, .. }))
         };
         let stale = watched.direct.iter().filter(|server| !is_fresh(server));
-        // A silent server gets no clients: without a check, nothing else would show that it has returned.
+        // An unresponsive server gets no client traffic, so without a health check nothing else would reveal that it is
+        // back.
         stale.chain(self.heard.silent.difference(&watched.direct)).for_each(|server| ask(*server));
     }
 
-    /// The devices by which servers are reached, by index; none for those that are nowhere or on this host itself.
+    /// Returns the index of the outgoing interface for each server. Unreachable and local servers are omitted.
     pub async fn devices(&self, servers: impl IntoIterator<Item = IpAddr>) -> BTreeMap<IpAddr, u32> {
         let own = if_nametoindex("lo").unwrap_or_default();
         let mut devices = BTreeMap::new();
@@ -140,10 +141,10 @@ impl Watch {
     }
 }
 
-/// A machine in the kernel's table.
+/// An entry in the kernel's neighbour table.
 #[derive(Debug)]
 struct Neighbour {
-    /// Index of the device by which it is reached.
+    /// Index of the interface through which the machine is reached.
     device: u32,
     address: IpAddr,
     entry: Entry,
@@ -153,14 +154,14 @@ struct Neighbour {
 enum Entry {
     Known {
         mac: MacAddr,
-        /// Whether the kernel has heard from it recently, or need not.
+        /// Whether the entry was confirmed recently or needs no confirmation.
         fresh: bool,
-        /// Whether that will end, and not by itself before some time has passed.
+        /// Whether the entry is only assumed to be reachable until a kernel timer expires.
         believed: bool,
     },
-    /// The kernel is asking for the first time, or anew after a failure.
+    /// Resolution is in progress, either for the first time or after a failure.
     Asked,
-    /// The kernel has asked several times, and got no answer.
+    /// The kernel sent several requests and got no reply.
     Failed,
 }
 
@@ -169,10 +170,10 @@ async fn table(handle: &Handle) -> Result<Vec<Neighbour>> {
     all.try_collect().await.map_err(cannot!("read the kernel's neighbour table"))
 }
 
-/// Makes the kernel ask a machine that it believes to be there.
+/// Makes the kernel probe a machine that it currently considers reachable.
 async fn verify(handle: &Handle, one: &Neighbour) {
     let request = handle.neighbours().add(one.device, one.address).replace().state(NeighbourState::Probe);
-    // The entry may have gone.
+    // Ignore errors, because the entry may have been removed.
     let _ = request.execute().await;
 }
 
@@ -195,16 +196,16 @@ fn read(neighbour: &NeighbourMessage) -> Option<Neighbour> {
     Some(Neighbour { device: neighbour.header.ifindex, address, entry })
 }
 
-/// Makes the kernel ask for a server's MAC address, by a datagram: it needs the address to send, and confirms an old one.
+/// Sends a datagram to a server, which makes the kernel resolve its MAC address or confirm a stale one.
 fn ask(server: IpAddr) {
-    // An error shows in the table.
+    // Ignore errors, because failures show up in the neighbour table.
     if let Ok(socket) = addresses::socket_for(server) {
         let _ = socket.set_nonblocking(true);
         let _ = socket.send_to(&[], SocketAddr::new(server, DISCARD));
     }
 }
 
-/// Way by which a packet for an address leaves this host.
+/// The route that a packet for an address takes out of this host.
 struct Way {
     device: u32,
     by_gateway: bool,
@@ -217,15 +218,15 @@ async fn way(handle: &Handle, to: IpAddr) -> Option<Way> {
     Some(Way { device, by_gateway: rtnl::has_gateway(&found.attributes) })
 }
 
-/// Refuses, before anything is made, servers of the method `direct` that are not on the service device's segment. Returns
-/// the MAC addresses that the kernel knows of the others.
+/// Rejects servers with method `direct` that are not on the service network. This runs before any kernel state is
+/// created. Returns the MAC addresses that the kernel already knows for the valid servers.
 pub async fn survey(definition: &Definition, device: &str) -> Result<Neighbours> {
     let direct: BTreeSet<IpAddr> = servers(definition, Method::Direct).collect();
     if direct.is_empty() {
         return Ok(Neighbours::new());
     }
     let handle = rtnl::connect()?;
-    // A missing device is reported elsewhere.
+    // A missing interface is reported elsewhere.
     let Ok(index) = if_nametoindex(device) else { return Ok(Neighbours::new()) };
     let own = if_nametoindex("lo").ok();
     for server in &direct {
@@ -234,13 +235,13 @@ pub async fn survey(definition: &Definition, device: &str) -> Result<Neighbours>
                 ask(*server);
                 continue;
             }
-            // This host itself.
+            // The server is this host.
             Some(Way { device, .. }) if Some(device) == own && definition.is_host(*server) => continue,
             Some(Way { by_gateway: true, .. }) => "behind a router",
             Some(_) => "on another interface's network",
             None => "unreachable (no route)",
         };
-        // An address or a route may come a little later, as at boot.
+        // This is not a configuration error, because an address or route may appear shortly, for example during boot.
         return Err(failed!(
             "real server {server} is {why}, but method `direct` can only reach servers on the same segment as {device}; \
              give {device} an address in the server's subnet, or use method `nat`"
@@ -255,7 +256,7 @@ pub async fn survey(definition: &Definition, device: &str) -> Result<Neighbours>
     Ok(table(&handle).await?.into_iter().filter_map(mac).collect())
 }
 
-/// The devices by which servers of the method `nat` are reached.
+/// Returns the interfaces through which servers with method `nat` are reached.
 pub async fn devices(servers: BTreeSet<IpAddr>) -> Result<BTreeSet<String>> {
     if servers.is_empty() {
         return Ok(BTreeSet::new());
@@ -273,7 +274,7 @@ pub async fn devices(servers: BTreeSet<IpAddr>) -> Result<BTreeSet<String>> {
     Ok(devices)
 }
 
-/// The addresses of the servers that are reached by this method, those of sorry servers among them.
+/// Returns the addresses of all servers that use this forwarding method, including sorry servers.
 pub fn servers(definition: &Definition, method: Method) -> impl Iterator<Item = IpAddr> {
     let backends = definition.services.iter().filter_map(|service| service.backends.as_ref());
     let of_method = backends.filter(move |backends| backends.method == method);
@@ -284,9 +285,9 @@ pub fn servers(definition: &Definition, method: Method) -> impl Iterator<Item = 
 mod tests {
     use super::*;
 
-    /// As long as packets come for a dead machine, the table hardly ever shows that the kernel has failed.
+    /// While packets keep arriving for a failed machine, the neighbour table rarely shows the failed state.
     #[test]
-    fn a_machine_that_never_answers_is_silent() {
+    fn detects_unresponsive_neighbour() {
         let address: IpAddr = [10, 77, 0, 151].into();
         let watched = Watched { all: [address].into(), ..Watched::default() };
         let mut heard = Heard::default();

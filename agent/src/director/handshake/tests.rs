@@ -1,7 +1,7 @@
-//! A director and a real server, each in a network namespace.
+//! Tests with a director and a real server, each in its own network namespace.
 //!
-//! The kernel that runs the tests may have no tunnels. So a thread plays the tunnel's end: it unwraps packets, and
-//! hands them to the server's kernel by a device.
+//! The kernel running the tests may lack tunnel support, so a thread acts as the tunnel endpoint. It decapsulates
+//! packets and injects them into the server's network stack through an interface.
 
 use std::mem::MaybeUninit;
 use std::net::TcpListener;
@@ -14,7 +14,7 @@ use onemac_testkit::{Netns, command::run};
 use super::*;
 
 const GUE: u16 = 6080;
-/// Device of the server that has the shared addresses; packets that are written to its peer come in there.
+/// The server's interface that holds the VIPs. Packets written to its veth peer arrive on it.
 const END: &str = "end0";
 
 struct Lab {
@@ -58,7 +58,7 @@ impl Lab {
         self.director.within(ask).unwrap().len() == 1
     }
 
-    /// Asserts that the server answers before long, and does not after `undo`.
+    /// Asserts that the server eventually replies, and that it stops replying after the `undo` commands.
     fn needs(&self, (server, at, way): (&str, &str, Way), undo: &[&str], redo: &[&str]) {
         let within = |commands: &[&str]| {
             self.server
@@ -87,14 +87,14 @@ fn hold_vips(how: &str) {
     ip(&format!("addr {how} 2001:db8::53/128 dev {END}{}", if how == "add" { " nodad" } else { "" }));
 }
 
-/// Unwraps packets from this socket, behind `behind` bytes, and behind the outer header if that is there.
+/// Decapsulates packets from `socket` by skipping the outer IP header, if present, and another `behind` bytes.
 fn unwrap_all(socket: Socket, behind: usize, with_header: bool) {
     thread::spawn(move || {
         let to = mac_of(if_nametoindex(END).unwrap()).unwrap().unwrap();
         let device = PacketSocket::open(if_nametoindex("end1").unwrap(), libc::ETH_P_ALL as u16).unwrap();
         let mut buffer = [MaybeUninit::uninit(); 2048];
         while let Ok(length) = socket.recv(&mut buffer) {
-            // SAFETY: the kernel has written this number of bytes.
+            // SAFETY: the kernel has initialised the first `length` bytes.
             let packet: Vec<u8> = buffer[..length].iter().map(|byte| unsafe { byte.assume_init() }).collect();
             let header = if with_header { usize::from(packet[0] & 0x0f) * 4 } else { 0 };
             let frame = segment::frame(MacAddr([2, 0, 0, 0, 0, 9]), to, &packet[header + behind..]);
@@ -105,7 +105,7 @@ fn unwrap_all(socket: Socket, behind: usize, with_header: bool) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_server_answers_clients_only_with_all_that_its_method_takes() {
+fn probe_succeeds_only_if_server_is_fully_configured() {
     let lab = Lab::new();
     let _listener = lab.server.within(|| Ok(TcpListener::bind("[::]:80")?)).unwrap();
     let ends = || {
@@ -130,7 +130,7 @@ fn a_server_answers_clients_only_with_all_that_its_method_takes() {
     let nobody = Way::Wrapped(Tunnel::Gue { port: 1 });
     assert!(!lab.answers("10.0.0.2", "192.0.2.53:80", nobody, Duration::from_millis(500)), "no tunnel's end");
 
-    // The server's answers to clients come back by the director, if that is its gateway.
+    // The server's replies to clients return through the director only if that is its gateway.
     lab.server
         .within(|| {
             ip("route add default via 10.0.0.1");
