@@ -1,4 +1,4 @@
-//! Runs the system's own tools (`ip`, `bridge`, `nft`) and turns their failures into errors with the command line.
+//! Runs system tools (`ip`, `bridge`, `nft`) and converts their failures into errors that include the command line.
 
 use std::ffi::OsStr;
 use std::io::Write;
@@ -6,31 +6,31 @@ use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result, bail};
 
-/// Runs a program to its end and returns its standard output.
+/// Runs a program to completion and returns its standard output.
 ///
 /// # Errors
-/// When it cannot be started, or ends with another status than 0; the message holds the command line and the program's standard
-/// error.
+/// Returns an error if the program cannot be started or exits with a non-zero status. The message includes the command
+/// line and the program's standard error.
 pub fn run<S: AsRef<OsStr>>(program: &str, args: &[S]) -> Result<String> {
     let mut command = Command::new(program);
     command.args(args);
     finish(&mut command)
 }
 
-/// As [`run`], for a command that is already put together.
+/// Like [`run`], but for a command that has already been built.
 ///
 /// # Errors
-/// As [`run`].
+/// See [`run`].
 pub fn finish(command: &mut Command) -> Result<String> {
     let output =
         command.stdin(Stdio::null()).output().with_context(|| format!("could not start {command:?}"))?;
     judge(command, &output)
 }
 
-/// As [`finish`], with `input` on standard input.
+/// Like [`finish`], but writes `input` to the program's standard input.
 ///
 /// # Errors
-/// As [`run`]; the message holds the input too.
+/// See [`run`]. The message also includes the input.
 pub fn finish_with_input(command: &mut Command, input: &str) -> Result<String> {
     let mut child = command
         .stdin(Stdio::piped())
@@ -38,7 +38,7 @@ pub fn finish_with_input(command: &mut Command, input: &str) -> Result<String> {
         .stderr(Stdio::piped())
         .spawn()
         .with_context(|| format!("could not start {command:?}"))?;
-    // The programs given input here read all of it before they write much, so no deadlock on full pipes.
+    // The programs used here read all their input before writing much output, so full pipes cannot cause a deadlock.
     child.stdin.take().context("no standard input")?.write_all(input.as_bytes())?;
     let output = child.wait_with_output()?;
     judge(command, &output).with_context(|| format!("its input was:\n{input}"))

@@ -1,7 +1,8 @@
-//! Damaged input for parsers of foreign data: real samples, changed at random.
+//! A simple mutation fuzzer for parsers of untrusted data, which randomly corrupts real samples.
 //!
-//! An ordinary test gives a reader 2,000 inputs; `DAMAGED_INPUTS=10000000` asks for more. They come in rounds, each of which its
-//! number repeats: a panic prints the number, and `DAMAGED_FROM` begins there.
+//! By default, a test passes 2,000 inputs to a parser. Set `DAMAGED_INPUTS=10000000` for more. Inputs are generated in
+//! rounds that are reproducible from their number. A panic prints the round number, and `DAMAGED_FROM` starts from that
+//! round.
 
 use std::fs;
 use std::thread;
@@ -11,29 +12,31 @@ use nix::time::{ClockId, clock_gettime};
 
 use crate::Dice;
 
-/// Inputs for a reader in an ordinary test.
+/// Default number of inputs per parser.
 const ORDINARY: u64 = 2000;
-/// Limit on the processor time of a round, which takes milliseconds: a reader that needs more does not come to an end.
+/// CPU time limit for a round. A round normally takes milliseconds, so a parser that exceeds this is assumed not to
+/// terminate.
 const TIME_MAX: Duration = Duration::from_secs(10);
-/// Limit on the memory of the process, with its other tests: a reader that needs more has believed a length in its input.
+/// Memory limit for the process, including its other tests. A parser that exceeds this has trusted a length field in
+/// its input.
 const MEMORY_MAX_KIB: u64 = 1 << 20;
 
-/// Valid inputs of a reader.
+/// A corpus of valid inputs for a parser.
 #[derive(Clone, Debug)]
 pub struct Samples(Vec<Vec<u8>>);
 
 impl Samples {
-    /// Takes these samples.
+    /// Creates a corpus from these samples.
     ///
     /// # Panics
-    /// When there are none.
+    /// Panics if there are no samples.
     pub fn of<T: Into<Vec<u8>>>(samples: impl IntoIterator<Item = T>) -> Self {
         let samples: Vec<Vec<u8>> = samples.into_iter().map(Into::into).collect();
         assert!(!samples.is_empty(), "no samples");
         Self(samples)
     }
 
-    /// Returns one of the samples, with some damage or none.
+    /// Returns a random sample with zero or more mutations applied.
     pub fn damaged(&self, dice: &mut Dice) -> Vec<u8> {
         let mut bytes = self.any(dice).to_vec();
         for _ in 0..dice.below(4) {
@@ -42,7 +45,7 @@ impl Samples {
         bytes
     }
 
-    /// As [`Self::damaged`], for readers of text.
+    /// Like [`Self::damaged`], but for text parsers.
     pub fn damaged_text(&self, dice: &mut Dice) -> String {
         String::from_utf8_lossy(&self.damaged(dice)).into_owned()
     }
@@ -84,7 +87,7 @@ impl Samples {
     }
 }
 
-/// A number of one to eight bytes that a reader may not expect, in either byte order.
+/// Returns a number of one to eight bytes that a parser may not expect, in either byte order.
 fn unexpected(size: usize, dice: &mut Dice) -> Vec<u8> {
     let numbers = [0, 1, u64::MAX, u64::MAX >> 1, 1 << 62, 1 << (8 * size - 1), dice.next_u64()];
     let number = numbers[dice.below(numbers.len())];
@@ -95,10 +98,10 @@ fn unexpected(size: usize, dice: &mut Dice) -> Vec<u8> {
     bytes
 }
 
-/// Hands damaged samples to a reader.
+/// Passes mutated samples to a parser.
 ///
 /// # Panics
-/// As [`rounds`].
+/// See [`rounds`].
 pub fn hand(what: &str, samples: &Samples, mut read: impl FnMut(&[u8])) {
     rounds(what, |dice| {
         let input = samples.damaged(dice);
@@ -108,10 +111,10 @@ pub fn hand(what: &str, samples: &Samples, mut read: impl FnMut(&[u8])) {
     });
 }
 
-/// As [`hand`], for a reader of text.
+/// Like [`hand`], but for a text parser.
 ///
 /// # Panics
-/// As [`rounds`].
+/// See [`rounds`].
 pub fn hand_text(what: &str, samples: &Samples, mut read: impl FnMut(&str)) {
     rounds(what, |dice| {
         let input = samples.damaged_text(dice);
@@ -121,10 +124,11 @@ pub fn hand_text(what: &str, samples: &Samples, mut read: impl FnMut(&str)) {
     });
 }
 
-/// Runs rounds until the reader has had all its inputs. Each round returns how many it gave.
+/// Runs rounds until the parser has received the required number of inputs. Each round returns the number of inputs
+/// that it supplied.
 ///
 /// # Panics
-/// If a round panics, or exceeds the limit on time or memory.
+/// Panics if a round panics or exceeds the time or memory limit.
 pub fn rounds(what: &str, mut round: impl FnMut(&mut Dice) -> u64) {
     let (wanted, first) =
         (asked("DAMAGED_INPUTS").unwrap_or(ORDINARY), asked("DAMAGED_FROM").unwrap_or_default());
@@ -153,7 +157,7 @@ pub fn rounds(what: &str, mut round: impl FnMut(&mut Dice) -> u64) {
     assert!(grown < MEMORY_MAX_KIB, "{what}: the process grew by {grown} KiB");
 }
 
-/// Prints the number of the round if it panics.
+/// Guard that prints the round number if the round panics.
 struct Round<'a> {
     what: &'a str,
     number: u64,
@@ -167,7 +171,7 @@ impl Drop for Round<'_> {
     }
 }
 
-/// Prints the input if its reader panics.
+/// Guard that prints the input if the parser panics.
 struct Told<'a>(&'a [u8]);
 
 impl Drop for Told<'_> {
@@ -182,12 +186,12 @@ fn asked(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
-/// Processor time of the calling thread.
+/// Returns the CPU time used by the calling thread.
 fn cpu_time() -> Duration {
     clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from).unwrap_or_default()
 }
 
-/// Peak memory of this process (proc(5), status).
+/// Returns the peak memory usage of this process. See `status` in proc(5).
 fn peak_kib() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
@@ -202,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_round_is_the_same_every_time_and_no_two_are() {
+    fn rounds_are_reproducible_and_varied() {
         let samples = Samples::of(["a sample of some length", "another one"]);
         let made = || -> Vec<Vec<u8>> { (0..1000).map(|n| samples.damaged(&mut Dice::new(n))).collect() };
         let all = made();
@@ -213,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_believes_a_length_is_found() {
+    fn detects_parser_that_trusts_length_field() {
         let samples = Samples::of([[3, b'a', b'b', b'c']]);
         let read = |bytes: &[u8]| {
             let _ = bytes.split_first().map(|(len, text)| text[..usize::from(*len)].len());

@@ -1,18 +1,18 @@
-//! Random numbers that a seed repeats.
+//! Reproducible, seeded random numbers.
 
-/// A generator by SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators", 2014):
-/// one word of state, and the same seed gives the same numbers on every machine.
+/// A SplitMix64 generator (Steele, Lea, Flood: "Fast splittable pseudorandom number generators", 2014). It has one word
+/// of state, and a given seed produces the same numbers on every machine.
 #[derive(Clone, Debug)]
 pub struct Dice(u64);
 
 impl Dice {
-    /// The sequence of this seed.
+    /// Creates a generator with this seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// The next 64 bits.
+    /// Returns the next 64 random bits.
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut word = self.0;
@@ -21,13 +21,14 @@ impl Dice {
         word ^ (word >> 31)
     }
 
-    /// A number below `bound`, which is not 0. By multiply-high: the bias is below bound / 2^64.
+    /// Returns a number less than `bound`, which must not be 0. This uses the multiply-high method, whose bias is less
+    /// than bound / 2^64.
     pub fn below(&mut self, bound: usize) -> usize {
-        // The product's upper half is below `bound`, so it fits again.
+        // The upper half of the product is less than `bound`, so it fits in a `usize`.
         ((u128::from(self.next_u64()) * bound as u128) >> 64) as usize
     }
 
-    /// A random element, or none if there is none.
+    /// Returns a random element, or `None` if the slice is empty.
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
         if from.is_empty() { None } else { Some(&from[self.below(from.len())]) }
     }
@@ -38,15 +39,15 @@ mod tests {
     use super::Dice;
 
     #[test]
-    fn gives_the_published_numbers() {
-        // The reference program's first three with seed 1234567.
+    fn matches_reference_output() {
+        // The first three outputs of the reference implementation for seed 1234567.
         let mut dice = Dice::new(1_234_567);
         let first = [dice.next_u64(), dice.next_u64(), dice.next_u64()];
         assert_eq!(first, [6_457_827_717_110_365_317, 3_203_168_211_198_807_973, 9_817_491_932_198_370_423]);
     }
 
     #[test]
-    fn reaches_every_number_below_the_bound_and_no_other() {
+    fn below_covers_the_whole_range() {
         let mut dice = Dice::new(1);
         let mut seen = [0; 7];
         for _ in 0..7_000 {

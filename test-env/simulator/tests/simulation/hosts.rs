@@ -1,4 +1,4 @@
-//! One host from its start to its end: when it serves, and its reports when it does not.
+//! Tests for a host's life cycle: when it serves, and what it reports when it does not.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,17 +31,18 @@ fn hold(world: &World, host: usize) -> Option<HoldReason> {
 }
 
 #[test]
-fn hosts_that_start_together_serve_as_soon_as_all_have_been_heard() {
+fn simultaneous_start_serves_once_all_peers_are_heard() {
     let mut world = asleep(&serve(4));
-    // The machines have booted.
+    // Simulate a reboot of all machines.
     world.hosts.iter_mut().for_each(|host| host.kernel.holds = Default::default());
     (0..4).for_each(|host| start(&mut world, host));
     assert_eq!(world.run(world.now + 600 * MS, is_whole), Ok(true));
 }
 
-/// The agent of a host that their file does not name may have crashed as well, and its kernel may still accept.
+/// The agent on a host that is missing from their config may have crashed too, and its kernel may still be accepting
+/// traffic.
 #[test]
-fn agents_that_have_crashed_together_listen_for_an_expiry() {
+fn agents_wait_one_expiry_after_simultaneous_crash() {
     let mut world = asleep(&serve(4));
     (0..4).for_each(|host| start(&mut world, host));
     passes(&mut world, 870 - 5);
@@ -50,7 +51,7 @@ fn agents_that_have_crashed_together_listen_for_an_expiry() {
 }
 
 #[test]
-fn a_host_alone_listens_for_two_expiries_and_then_serves_everything() {
+fn lone_host_serves_all_slices_after_two_expiries() {
     let mut world = asleep(&serve(3));
     start(&mut world, 0);
     passes(&mut world, 2 * 870 - 5);
@@ -61,15 +62,15 @@ fn a_host_alone_listens_for_two_expiries_and_then_serves_everything() {
 }
 
 #[test]
-fn the_only_configured_host_serves_without_anyone_to_send_to() {
+fn single_host_cluster_serves_without_peers() {
     let mut world = whole(&serve(1));
     passes(&mut world, 5000);
     assert_eq!(owned(&world), [SLICES]);
 }
 
-/// An agent that sleeps until the next deadline must not find it in the past again and again.
+/// A deadline that stays in the past would make the agent busy-loop instead of sleeping.
 #[test]
-fn a_host_that_receives_no_frame_has_its_next_deadline_in_the_future() {
+fn next_deadline_stays_in_the_future_without_frames() {
     let world = whole(&serve(2));
     let (mut host, report) = (node(&world, 0).clone(), node(&world, 1).report());
     let now = world.hosts[0].clock.read(world.now);
@@ -86,9 +87,9 @@ fn a_host_that_receives_no_frame_has_its_next_deadline_in_the_future() {
     }
 }
 
-/// Connections live on while the kernel answers none of them, and their time runs out.
+/// The connections remain in the host's state while the kernel does not respond, and they eventually time out.
 #[test]
-fn a_host_whose_kernel_is_silent_wakes_for_its_heartbeats_alone() {
+fn unresponsive_kernel_causes_no_extra_wakeups() {
     let mut world = whole(&Config { connections_end: 0, ..serve(3) });
     world.befall(Fault::Command { host: 1, command: AdminCommand::Drain });
     passes(&mut world, 1500);
@@ -106,7 +107,7 @@ fn a_host_whose_kernel_is_silent_wakes_for_its_heartbeats_alone() {
 }
 
 #[test]
-fn a_host_without_its_link_says_so_and_holds_nothing() {
+fn host_without_link_reports_reason_and_releases_slices() {
     let mut world = whole(&serve(3));
     world.befall(Fault::Unplug { host: 1, ms: 3000, gossip_too: false });
     passes(&mut world, 1500);
@@ -116,7 +117,7 @@ fn a_host_without_its_link_says_so_and_holds_nothing() {
 }
 
 #[test]
-fn a_minority_says_so_and_holds_nothing() {
+fn minority_reports_reason_and_releases_slices() {
     let mut world = whole(&config(3, Partition::Majority));
     for (dies, missing) in [(1, None), (2, Some([name(1), name(2)].into()))] {
         world.kill(dies);
@@ -129,7 +130,7 @@ fn a_minority_says_so_and_holds_nothing() {
 }
 
 #[test]
-fn a_host_with_another_definition_says_so_and_holds_nothing() {
+fn host_with_different_config_reports_reason_and_does_not_serve() {
     let mut world = whole(&serve(3));
     world.kill(2);
     passes(&mut world, 2000);
@@ -142,7 +143,7 @@ fn a_host_with_another_definition_says_so_and_holds_nothing() {
 }
 
 #[test]
-fn where_all_start_together_the_odd_definition_out_holds_back() {
+fn host_with_minority_config_waits_on_simultaneous_start() {
     let mut world = asleep(&serve(4));
     (0..3).for_each(|host| start(&mut world, host));
     world.start(3, Incarnation::OtherDefinition);
@@ -150,9 +151,10 @@ fn where_all_start_together_the_odd_definition_out_holds_back() {
     assert_eq!((world.accepts(3).len(), owned(&world).iter().sum()), (0, SLICES));
 }
 
-/// Another definition may divide clients into other slices: claims of such a host mean nothing, unless it has yet to serve.
+/// A different configuration may divide clients into different slices, so the claims of a host that uses one are
+/// meaningless. Such a host is only harmless if it is not serving yet.
 #[test]
-fn who_serves_by_another_definition_agrees_to_nothing() {
+fn serving_peer_with_different_config_blocks_agreement() {
     for mutation in [None, Some(Mutation::DefinitionsUnheeded)] {
         let mut world = whole(&Config { mutation, ..serve(2) });
         let mut other = node(&world, 1).report();
@@ -170,7 +172,7 @@ fn who_serves_by_another_definition_agrees_to_nothing() {
 }
 
 #[test]
-fn host_waits_its_turn_behind_one_with_another_secret_and_says_so() {
+fn host_waits_for_peer_with_different_secret() {
     let mut world = asleep(&serve(2));
     world.has_unmodelled_machines = true;
     start(&mut world, 1);
@@ -184,9 +186,9 @@ fn host_waits_its_turn_behind_one_with_another_secret_and_says_so() {
     assert_eq!(world.accepts(1).len(), SLICES);
 }
 
-/// A new secret comes to one host after the other, and the old one is no longer accepted.
+/// A new secret is rolled out one host at a time, and the old one is no longer accepted.
 #[test]
-fn hosts_with_a_new_secret_wait_until_nobody_serves_by_the_old_one() {
+fn hosts_with_new_secret_wait_for_old_hosts_to_stop_serving() {
     let mut world = asleep(&serve(4));
     world.has_unmodelled_machines = true;
     (0..2).for_each(|host| start(&mut world, host));
@@ -204,9 +206,9 @@ fn hosts_with_a_new_secret_wait_until_nobody_serves_by_the_old_one() {
     assert_eq!(world.accepts(0).len() + world.accepts(1).len(), SLICES);
 }
 
-/// Another cluster on the same wire has hosts of the same names, and a secret of its own.
+/// Another cluster on the same segment uses the same host names but a different secret.
 #[test]
-fn strangers_of_the_same_names_keep_nobody_from_serving() {
+fn foreign_hosts_with_same_names_do_not_block_serving() {
     let mut world = asleep(&serve(2));
     start(&mut world, 0);
     for _ in 0..40 {
@@ -217,7 +219,7 @@ fn strangers_of_the_same_names_keep_nobody_from_serving() {
 }
 
 #[test]
-fn hosts_that_join_wait_for_a_stranger_at_their_address_and_hosts_that_serve_do_not() {
+fn foreign_vip_owner_blocks_only_joining_hosts() {
     let mut world = asleep(&serve(2));
     world.has_unmodelled_machines = true;
     (0..2).for_each(|host| start(&mut world, host));
@@ -236,7 +238,7 @@ fn hosts_that_join_wait_for_a_stranger_at_their_address_and_hosts_that_serve_do_
 }
 
 #[test]
-fn a_restarted_agent_keeps_what_its_operator_has_said() {
+fn restart_preserves_operator_overrides() {
     let mut world = whole(&serve(3));
     world.feed(1, Input::Drain { service: None });
     world.feed(1, Input::Weight(7));
@@ -249,7 +251,7 @@ fn a_restarted_agent_keeps_what_its_operator_has_said() {
 }
 
 #[test]
-fn a_slice_is_closed_after_the_drain_timeout_whatever_lives_there() {
+fn drain_timeout_closes_slices_with_open_connections() {
     let mut world = whole(&Config { connections_end: 0, ..serve(2) });
     world.feed(1, Input::Drain { service: None });
     for (ms, are_open) in [(590_000, true), (15_000, false)] {
@@ -259,7 +261,7 @@ fn a_slice_is_closed_after_the_drain_timeout_whatever_lives_there() {
 }
 
 #[test]
-fn a_definition_comes_into_force_when_all_have_it() {
+fn config_takes_effect_once_all_hosts_have_it() {
     let mut world = whole(&serve(3));
     let first = node(&world, 0).definition();
     for host in 0..3 {
@@ -273,9 +275,9 @@ fn a_definition_comes_into_force_when_all_have_it() {
     assert!((0..3).all(|host| node(&world, host).definition() != first && node(&world, host).agreed()));
 }
 
-/// Only one host has read the definition, and its agent then stops for longer than a lease.
+/// Only one host has loaded the new configuration, and its agent is then paused for longer than a lease.
 #[test]
-fn a_host_that_begins_anew_does_not_take_its_new_definition_for_everybody_s() {
+fn new_incarnation_does_not_activate_staged_config() {
     let mut world = whole(&serve(3));
     let first = node(&world, 0).definition();
     let incarnation = node(&world, 0).incarnation();
@@ -287,9 +289,9 @@ fn a_host_that_begins_anew_does_not_take_its_new_definition_for_everybody_s() {
     assert!(node(&world, 0).incarnation() > incarnation && node(&world, 0).definition() == first);
 }
 
-/// The kernel accepts no change for the definition in force, so the incarnation never begins to listen.
+/// The kernel rejects every change for the active configuration, so the incarnation never starts listening.
 #[test]
-fn a_definition_that_the_kernel_refuses_can_be_replaced() {
+fn config_rejected_by_kernel_can_be_replaced() {
     let mut world = whole(&serve(1));
     let first = node(&world, 0).definition();
     world.befall(Fault::Kernel { host: 0, slow_ms: 1, refuses: 1000 });
@@ -300,21 +302,21 @@ fn a_definition_that_the_kernel_refuses_can_be_replaced() {
     assert_ne!(node(&world, 0).definition(), first);
 }
 
-/// Gives all hosts another definition, which differs from the first one by this change.
+/// Reloads all hosts with the initial configuration, modified by `change`.
 fn reload(world: &mut World, change: impl Fn(&mut Definition)) {
     let mut definition = Definition::clone(&world.file(0).definition);
     change(&mut definition);
     (0..world.hosts.len()).for_each(|host| world.reload(host, &definition, false));
 }
 
-/// Adds a service that takes a port from `default`.
+/// Adds a service that takes over a port from `default`.
 fn add_more(definition: &mut Definition) {
     let (ports, protocols) = (vec![PortRange::one(25)], vec![Protocol::Tcp]);
     definition.services.push(Service { name: "more".into(), ports, protocols, ..Service::default() });
 }
 
 #[test]
-fn a_host_that_the_new_definition_does_not_have_hands_over_and_ends() {
+fn host_removed_from_config_hands_over_and_exits() {
     let mut world = whole(&serve(3));
     reload(&mut world, |definition| drop(definition.hosts.remove(1)));
     let has_ended = |world: &World| world.hosts[1].node.is_none();
@@ -323,9 +325,9 @@ fn a_host_that_the_new_definition_does_not_have_hands_over_and_ends() {
     assert_eq!(owned(&world).iter().sum::<u32>(), SLICES);
 }
 
-/// The agent that dies is that of the giving host, or of a taking one.
+/// The agent that crashes is either on the old owner or on one of the new owners.
 #[test]
-fn an_agent_may_die_at_any_moment_of_a_move() {
+fn handover_survives_agent_crash_at_any_point() {
     let drain = Fault::Command { host: 1, command: AdminCommand::Drain };
     for host in [1, 2] {
         for ms in (0..300).step_by(6) {
@@ -341,7 +343,7 @@ fn an_agent_may_die_at_any_moment_of_a_move() {
 }
 
 #[test]
-fn who_is_drained_of_everything_takes_no_service_that_is_new() {
+fn fully_drained_host_also_drains_new_services() {
     let mut world = whole(&serve(3));
     world.feed(1, Input::Drain { service: None });
     passes(&mut world, 500);
@@ -352,7 +354,7 @@ fn who_is_drained_of_everything_takes_no_service_that_is_new() {
 }
 
 #[test]
-fn a_service_that_was_never_drained_is_not_drained_by_a_reload() {
+fn reload_does_not_drain_other_services() {
     let mut world = whole(&serve(1));
     reload(&mut world, add_more);
     world.feed(0, Input::Drain { service: Some("more".into()) });
@@ -362,9 +364,9 @@ fn a_service_that_was_never_drained_is_not_drained_by_a_reload() {
     assert_eq!(node(&world, 0).as_member().drained, BTreeSet::new());
 }
 
-/// The host's clock went back: its present reports would be older than its last ones.
+/// The host's clock was set back, so its new reports would appear older than its previous ones.
 #[test]
-fn a_host_whose_clock_went_back_begins_an_incarnation_after_its_last_one() {
+fn incarnation_increases_after_clock_is_set_back() {
     let mut world = whole(&serve(3));
     let last = node(&world, 1).incarnation();
     world.kill(1);
@@ -375,9 +377,9 @@ fn a_host_whose_clock_went_back_begins_an_incarnation_after_its_last_one() {
     assert_eq!(node(&world, 1).incarnation(), last + 1);
 }
 
-/// Another machine uses the host's name for a while, and either of the two sends the last report.
+/// Another machine temporarily uses the host's name. Either of the two may send the last report.
 #[test]
-fn a_host_whose_name_was_taken_comes_back_when_the_other_machine_has_gone() {
+fn host_rejoins_after_name_conflict_ends() {
     for words in [9, 50] {
         let mut world = whole(&serve(3));
         world.has_unmodelled_machines = true;
@@ -394,9 +396,9 @@ fn a_host_whose_name_was_taken_comes_back_when_the_other_machine_has_gone() {
     }
 }
 
-/// The agent must read its waiting datagrams before it takes the others for dead, or itself for deaf.
+/// The agent must read its queued datagrams before concluding that its peers are down or that it is isolated.
 #[test]
-fn an_agent_that_stands_still_for_half_a_second_costs_nobody_anything() {
+fn half_second_stall_causes_no_disruption() {
     for ms in (50..=500).step_by(50) {
         for seed in 0..20 {
             let mut world = whole(&Config { seed, ..serve(3) });
@@ -409,10 +411,10 @@ fn an_agent_that_stands_still_for_half_a_second_costs_nobody_anything() {
     }
 }
 
-/// Without `preempt` a service of `mode: single` stays with the host that has it. A reload changes the mode to that, and nothing
-/// else.
+/// Without `preempt`, a service with `mode: single` stays on its current host. The reload only changes the service to
+/// that mode.
 #[test]
-fn a_returning_host_takes_the_service_of_one_host_back_only_where_the_definition_says_so() {
+fn single_mode_service_fails_back_only_with_preempt() {
     for preempt in [false, true] {
         let mut world = whole(&serve(3));
         reload(&mut world, |it| (it.services[0].mode, it.services[0].preempt) = (Mode::Single, preempt));
@@ -428,9 +430,9 @@ fn a_returning_host_takes_the_service_of_one_host_back_only_where_the_definition
     }
 }
 
-/// The delay counts from the return, however the host was away. It keeps no client waiting.
+/// The delay is measured from the host's return, whatever caused its absence. It never leaves clients unserved.
 #[test]
-fn a_preferred_host_waits_for_its_delay_as_long_as_another_one_serves() {
+fn preempt_delay_applies_only_while_another_host_serves() {
     let pause = Fault::Pause { host: 0, ms: 7000, kernel_goes_on: true };
     let unreached = Fault::Unreached { host: 0, ms: 7000, by_nobody: false };
     for fault in [Fault::Unplug { host: 0, ms: 7000, gossip_too: true }, pause, unreached] {
@@ -456,9 +458,10 @@ fn a_preferred_host_waits_for_its_delay_as_long_as_another_one_serves() {
     }
 }
 
-/// The new definition has one host, which is no reason for the others to end as a lone host does.
+/// The new configuration has only one host, but the others must still hand over instead of exiting as a lone host
+/// would.
 #[test]
-fn hosts_hand_over_to_the_only_one_of_a_new_definition() {
+fn hosts_hand_over_when_config_shrinks_to_one_host() {
     let mut world = whole(&Config { connections_end: 0, ..serve(3) });
     reload(&mut world, |definition| definition.hosts.truncate(1));
     passes(&mut world, 300);
@@ -466,9 +469,10 @@ fn hosts_hand_over_to_the_only_one_of_a_new_definition() {
     assert!((1..3).all(|host| status(&world, host).services[0].moving > 0), "their connections stay");
 }
 
-/// The agent takes the other host from its checkpoint, and never hears it. No router can tell it that it is not deaf.
+/// The agent learns about its peer from the checkpoint but never hears from it. There is no router to confirm that the
+/// agent can receive.
 #[test]
-fn a_lease_that_ends_for_a_host_that_died_before_the_agent_started_is_no_trouble() {
+fn no_hold_down_when_peer_failed_before_agent_start() {
     let mut world = whole(&Config { router: Router::None, ..serve(2) });
     (0..2).for_each(|host| world.kill(host));
     passes(&mut world, 400);

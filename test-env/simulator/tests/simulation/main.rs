@@ -1,4 +1,4 @@
-//! Scenarios and random runs of the simulator.
+//! Scenario tests and randomised runs for the simulator.
 
 mod blindness;
 mod heirs;

@@ -1,4 +1,4 @@
-//! Planned moves, step by step.
+//! Step-by-step tests for planned slice handovers.
 
 use onemac_core::node::{Input, Partition};
 use onemac_core::service::Mode;
@@ -19,9 +19,9 @@ fn relays(world: &World, host: usize) -> bool {
     world.hosts[host].kernel.holds.relaying.iter().any(|(_, slices)| !slices.is_empty())
 }
 
-/// The same packet may be on its way to both hosts.
+/// The same packet may be in flight to both hosts.
 #[test]
-fn the_old_owner_relays_for_a_little_after_the_new_one_has_taken_over() {
+fn old_owner_relays_briefly_after_handover() {
     let mut world = whole(&config(3, Partition::Serve));
     drain(&mut world, 0);
     let taken = |w: &World| w.accepts(1).len() + w.accepts(2).len() == SLICES;
@@ -33,9 +33,10 @@ fn the_old_owner_relays_for_a_little_after_the_new_one_has_taken_over() {
     assert!((90..=130).contains(&lasted), "{lasted} ms");
 }
 
-/// The next owner is drained too, at any moment of the move: the last host gets all slices, and no host goes on relaying.
+/// The next owner is also drained, at any point during the move. The remaining host gets all slices, and no host keeps
+/// relaying.
 #[test]
-fn a_slice_on_its_way_goes_to_another_host_if_its_next_owner_changes() {
+fn moving_slice_is_redirected_when_next_owner_changes() {
     for ms in 0..60 {
         let mut world = whole(&config(3, Partition::Serve));
         drain(&mut world, 0);
@@ -47,9 +48,9 @@ fn a_slice_on_its_way_goes_to_another_host_if_its_next_owner_changes() {
     }
 }
 
-/// A host with a service of `mode: single` reports it until it has released the last slice, and not longer.
+/// A host reports that it holds a `mode: single` service until exactly when it has released the last slice.
 #[test]
-fn a_host_holds_a_service_for_as_long_as_it_accepts_it() {
+fn host_reports_single_mode_service_until_released() {
     let mut config: Config = config(3, Partition::Serve);
     config.services[0].mode = Mode::Single { preempt: false };
     let mut world = whole(&config);
@@ -65,10 +66,11 @@ fn a_host_holds_a_service_for_as_long_as_it_accepts_it() {
     assert_eq!([0, 1, 2].map(|host| holds(&world, host)), [0, 1, 2].map(|host| Some(host) == second));
 }
 
-/// On one side of a partition ns1 relays slices to ns2, which requests them from its kernel, reports that to ns1 and stops. Then
-/// the partition ends. ns0 serves the same slices for the other side, and gives them up because of ns1's report.
+/// On one side of a partition, ns1 relays slices to ns2, which requests them from its kernel, reports that to ns1, and
+/// is paused. Then the partition heals. Host ns0, which serves the same slices on the other side, releases them because
+/// of the report from ns1.
 #[test]
-fn a_slice_that_is_relayed_to_another_host_belongs_to_that_one() {
+fn relayed_slice_counts_as_claimed_by_its_receiver() {
     let config = config(3, Partition::Serve);
     let plan = [at(3000, cut(&[0], &[1, 2], 9999)), at(3000, cut(&[1, 2], &[0], 9999))];
     let mut world = World::new(config.clone(), &plan, Checks::new(&config, &plan));

@@ -1,4 +1,5 @@
-//! Leave out any rule of the protocol, and the simulator notices: within 2,000 seeds, or in a story of its own.
+//! Checks that the simulator detects the removal of any protocol rule, either within 2,000 seeds or in a dedicated
+//! scenario.
 
 use onemac_core::node::{Mutation, Partition, RULES};
 use onemac_sim::config::Config;
@@ -10,7 +11,7 @@ use onemac_sim::summary::{Series, run_all};
 
 const SEEDS: u64 = 2000;
 
-/// Rules whose stories are in scenarios.rs and heirs.rs, in the explorer's tests, and in the core's own.
+/// Rules that are covered by scenarios.rs, the successor tests, the explorer's tests or the core's own tests.
 const TOLD_ELSEWHERE: [&str; 14] = [
     "guards",
     "long-listening",
@@ -28,7 +29,7 @@ const TOLD_ELSEWHERE: [&str; 14] = [
     "answered-joining",
 ];
 
-/// Returns a story for a rule whose absence random faults reveal too seldom.
+/// Returns a scenario for a rule whose absence is too rarely exposed by random faults.
 fn story(rule: &str) -> Option<(Vec<Planned>, Config)> {
     match rule {
         "votes" => Some((two_sides(), config(5, Partition::Majority))),
@@ -42,7 +43,7 @@ fn story(rule: &str) -> Option<(Vec<Planned>, Config)> {
     }
 }
 
-/// Whether a run breaks a promise without this rule.
+/// Returns whether any run violates an invariant when this rule is disabled.
 fn is_missed(rule: &str, mutation: Mutation) -> bool {
     if let Some((plan, config)) = story(rule) {
         let mut runs = (0..100).map(|seed| Config { seed, mutation: Some(mutation), ..config.clone() });
@@ -71,24 +72,24 @@ fn ensure_missed(which: impl Fn(&str) -> bool) {
 }
 
 #[test]
-fn the_rules_of_the_stories_are_missed_where_they_are_left_out() {
+fn scenarios_detect_disabled_rules() {
     ensure_missed(|rule| story(rule).is_some());
 }
 
 #[test]
-fn every_other_rule_is_missed_by_dice() {
+fn random_runs_detect_remaining_disabled_rules() {
     ensure_missed(|rule| story(rule).is_none() && !TOLD_ELSEWHERE.contains(&rule));
 }
 
 #[test]
-fn the_stories_break_nothing_with_all_rules() {
+fn scenarios_pass_with_all_rules_enabled() {
     for (plan, config) in RULES.iter().filter_map(|(rule, _)| story(rule)) {
         assert_eq!(violations(100, None, &plan, &config), []);
     }
 }
 
 #[test]
-fn a_failing_run_is_told_with_fewer_faults_that_break_the_same_promise() {
+fn shortened_plan_violates_the_same_invariant() {
     let (config, faults, violation) = (0..SEEDS)
         .find_map(|seed| {
             let config = Config::of_seed(seed, None, None).broken(Mutation::NoMargin);

@@ -1,4 +1,4 @@
-//! Two hosts behind an ordinary router, and clusters that boot with different files.
+//! Tests for two hosts behind an ordinary router, and for clusters whose hosts boot with different files.
 
 use onemac_core::node::Partition;
 use onemac_sim::check::Checks;
@@ -9,7 +9,7 @@ use onemac_sim::stories::{at, config, node, owned, passes, violations, whole};
 use onemac_sim::world::World;
 
 const FOREVER: u64 = 3_600_000;
-/// Time after which both hosts have noticed a rate limit of their router.
+/// Time after which both hosts have detected their router's rate limit.
 const CALIBRATED_MS: u64 = 10_000;
 const ROUTERS: [Router; 3] = [Router::Plain, Router::RateLimited, Router::None];
 
@@ -19,7 +19,7 @@ fn pairs(routers: &[Router]) -> impl Iterator<Item = Config> {
     routers.iter().copied().flat_map(pair)
 }
 
-/// Fails unless the hosts come to own these numbers of slices within `ms`.
+/// Asserts that the hosts own these numbers of slices within `ms`.
 fn assert_owned_within(world: &mut World, ms: u64, slices: [u32; 2]) {
     let reached = world.run(world.now + ms * MS, |world| owned(world) == slices);
     assert_eq!(reached, Ok(true), "{:?} with {:?}", owned(world), world.config);
@@ -124,7 +124,7 @@ fn newer_config_wins_whichever_host_boots_first() {
 
 /// ns1 rejoins while ns0 cannot write its checkpoint, so the agent that resumes from it believes that it is alone.
 #[test]
-fn agent_that_resumes_from_an_outdated_checkpoint_acquires_nothing_twice() {
+fn outdated_checkpoint_causes_no_duplicate_ownership() {
     let plan = [
         at(3000, Fault::PowerCut { host: 1 }),
         at(4500, Fault::NoCheckpoint { host: 0, ms: 1510, removed: false }),

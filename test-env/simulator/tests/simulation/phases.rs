@@ -1,4 +1,4 @@
-//! Every state of a host with every input: the changes of state must match docs/protocol.md.
+//! Feeds every input to every host state and checks that the transitions match docs/protocol.md.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +43,7 @@ fn hosts() -> Vec<(Node, Time)> {
     vec![starting, joining, serving, host(&world), left]
 }
 
-/// Returns every input of a host, and the time after which it comes.
+/// Returns every input that a host can receive, each with the delay before it is delivered.
 fn inputs(world: &World) -> Vec<(&'static str, Input, Duration)> {
     let (service, report) = (Some(world.cluster.services[0].name.clone()), node(world, 1).report());
     let mut cluster = world.cluster.clone();
@@ -82,7 +82,7 @@ fn inputs(world: &World) -> Vec<(&'static str, Input, Duration)> {
 }
 
 #[test]
-fn every_input_in_every_state() {
+fn state_transitions_match_protocol_documentation() {
     let inputs = inputs(&whole(&config(3, Partition::Serve)));
     let mut changes = Vec::new();
     for (host, now) in hosts() {
@@ -90,7 +90,7 @@ fn every_input_in_every_state() {
             let mut next = host.clone();
             next.handle(now + *later, input.clone());
             let (before, after) = (state(&host), state(&next));
-            // A new incarnation starts anew, from any state.
+            // A new incarnation starts over, whatever the previous state was.
             if before != after || host.incarnation() != next.incarnation() {
                 changes.push((before, *name, after));
             }
@@ -111,7 +111,7 @@ fn every_input_in_every_state() {
     ];
     assert_eq!(changes, expected.map(|(before, name, after)| (before.into(), name, after.into())));
 
-    // docs/protocol.md names for each state its possible successors; a new incarnation always has the first one.
+    // docs/protocol.md lists the possible successors of each state. A new incarnation always begins in the first state.
     let protocol = include_str!("../../../../docs/protocol.md");
     for (before, input, after) in changes.iter().filter(|(_, _, after)| after != "starting") {
         let row = protocol.lines().find(|line| line.starts_with(&format!("| **{before}** |")));

@@ -1,5 +1,5 @@
-//! Stories of one host's fault, or of an operator at work: the other hosts lose nothing, and take over that host's slices within
-//! a stated time.
+//! Scenarios with a single faulty host or with operator actions. The other hosts must not be disrupted, and must take
+//! over the faulty host's slices within a stated time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ fn breaks_nothing(seeds: u64, plan: &[Planned], config: &Config) {
     assert!(broken.is_empty(), "{:?}: {} of {seeds} runs: {first}", config.partition, broken.len());
 }
 
-/// Checks only that no slice has two owners, for plans in which nothing more can be promised.
+/// Checks only that no slice has two owners. This is for plans where nothing else is guaranteed.
 fn never_two_owners(seeds: u64, plan: &[Planned], config: &Config) {
     let mut broken = violations(seeds, None, plan, config);
     broken.retain(|v| v.property == "never two owners");
@@ -38,14 +38,14 @@ fn is_whole_within(world: &mut World, ms: u64) -> bool {
 }
 
 #[test]
-fn a_restart_keeps_its_life() {
+fn restart_preserves_incarnation() {
     for policy in BOTH {
         breaks_nothing(50, &[at(4000, Fault::Restart { host: 1 })], &config(3, policy));
     }
 }
 
 #[test]
-fn restarts_of_all_hosts_one_after_another_keep_all_lives() {
+fn rolling_restart_preserves_all_incarnations() {
     let plan: Vec<Planned> =
         (0..5).map(|host| at(4000 + 500 * host as u64, Fault::Restart { host })).collect();
     for policy in BOTH {
@@ -54,29 +54,30 @@ fn restarts_of_all_hosts_one_after_another_keep_all_lives() {
 }
 
 #[test]
-fn a_kernel_that_takes_no_renewals_loses_its_share_to_others() {
+fn fails_over_when_kernel_rejects_renewals() {
     for policy in BOTH {
         breaks_nothing(50, &[at(4000, Fault::NoRenewals { host: 1, ms: 4000 })], &config(4, policy));
     }
 }
 
 #[test]
-fn a_kernel_that_hangs_loses_its_share_to_others() {
+fn fails_over_when_kernel_hangs() {
     for policy in BOTH {
         breaks_nothing(50, &[at(4000, Fault::KernelStuck { host: 1, ms: 4000 })], &config(4, policy));
     }
 }
 
 #[test]
-fn a_deaf_host_costs_its_own_share() {
+fn receive_failure_affects_only_the_faulty_host() {
     for policy in BOTH {
         breaks_nothing(50, &[at(4000, Fault::Deaf { host: 0, ms: 4000 })], &config(5, policy));
     }
 }
 
-/// The host's definition keeps it from serving, so it joins for ever; then it receives nothing any more.
+/// The host's configuration prevents it from serving, so it stays in the joining state. It then stops receiving
+/// anything.
 #[test]
-fn a_joining_host_that_goes_deaf_costs_nobody_anything() {
+fn receive_failure_on_joining_host_causes_no_disruption() {
     for (policy, ms) in BOTH.into_iter().flat_map(|policy| [600, 830, 860, 2000].map(|ms| (policy, ms))) {
         let plan = [
             at(500, Fault::Kill { host: 0 }),
@@ -87,9 +88,9 @@ fn a_joining_host_that_goes_deaf_costs_nobody_anything() {
     }
 }
 
-/// The next agent knows since when nothing has been received.
+/// The new agent knows how long the host has not been receiving.
 #[test]
-fn a_host_that_is_restarted_while_it_is_deaf_costs_its_own_share() {
+fn restart_during_receive_failure_affects_only_the_faulty_host() {
     for ms in (50..800).step_by(50) {
         let plan = [at(4000, Fault::Deaf { host: 1, ms: 2000 }), at(4000 + ms, Fault::Restart { host: 1 })];
         breaks_nothing(10, &plan, &config(4, Partition::Serve));
@@ -97,23 +98,23 @@ fn a_host_that_is_restarted_while_it_is_deaf_costs_its_own_share() {
 }
 
 #[test]
-fn a_mute_host_costs_its_own_share() {
+fn send_failure_affects_only_the_faulty_host() {
     for policy in BOTH {
         breaks_nothing(50, &[at(4000, Fault::Mute { host: 0, ms: 4000 })], &config(5, policy));
     }
 }
 
-/// The host's service device receives clients' packets, so it does not know that it is deaf.
+/// The host's service interface still receives client packets, so the host does not know that it cannot hear its peers.
 #[test]
-fn a_host_that_hears_its_clients_alone_costs_its_own_share() {
+fn receiving_only_client_traffic_affects_only_the_faulty_host() {
     for policy in BOTH {
         breaks_nothing(50, &[at(4000, cut(&[1, 2, 3, 4], &[0], 4000))], &config(5, policy));
     }
 }
 
-/// Reports of serving hosts are too large for some path, those of a joining host are not.
+/// Reports from serving hosts are too large for a network path, but those from a joining host are not.
 #[test]
-fn a_newcomer_that_no_full_report_reaches_costs_nobody_anything() {
+fn joining_host_that_misses_large_reports_causes_no_disruption() {
     let plan = [
         at(4000, Fault::Kill { host: 0 }),
         at(5500, Fault::Narrow { from: bits(&[1, 2, 3, 4]), to: bits(&[0]), bytes: 182, ms: 4000 }),
@@ -124,9 +125,9 @@ fn a_newcomer_that_no_full_report_reaches_costs_nobody_anything() {
     }
 }
 
-/// While one host is deaf another dies: the living take over the dead one's slices.
+/// One host fails while another cannot receive. The remaining hosts take over the failed host's slices.
 #[test]
-fn a_deaf_host_keeps_nobody_from_taking_over_from_the_dead() {
+fn failover_succeeds_while_a_peer_cannot_receive() {
     for policy in BOTH {
         for seed in 0..20 {
             let config = Config { seed, ..config(5, policy) };
@@ -144,12 +145,12 @@ fn a_deaf_host_keeps_nobody_from_taking_over_from_the_dead() {
 }
 
 #[test]
-fn who_hears_two_sides_votes_for_neither_alone() {
+fn host_that_hears_both_sides_does_not_vote_for_one() {
     breaks_nothing(100, &two_sides(), &config(5, Partition::Majority));
 }
 
 #[test]
-fn a_reload_costs_nobody_anything() {
+fn reload_causes_no_disruption() {
     for gap_ms in [0, 1, 5, 300] {
         let stage = |host: usize| at(4000 + gap_ms * host as u64, Fault::Stage { host, definition: 1 });
         let plan: Vec<Planned> = (0..6).map(stage).collect();
@@ -159,10 +160,10 @@ fn a_reload_costs_nobody_anything() {
     }
 }
 
-/// ns0 waits with the next definition for the others. ns1 gets it right after its start, before any report: it changes alone, and
-/// waits until the others have the definition too.
+/// Host ns0 has staged the next configuration and is waiting for the others. Host ns1 receives it right after starting,
+/// before any report, so it switches on its own and waits until the others have it too.
 #[test]
-fn a_host_that_has_just_started_leads_nobody_to_another_definition() {
+fn newly_started_host_does_not_trigger_config_switch() {
     let stage = |ms, host| at(ms, Fault::Stage { host, definition: 1 });
     let start = Fault::Start { host: 1, incarnation: Incarnation::Later };
     let mut plan = vec![at(3000, Fault::Leave { host: 1 }), stage(5000, 0), at(5100, start), stage(5102, 1)];
@@ -172,9 +173,9 @@ fn a_host_that_has_just_started_leads_nobody_to_another_definition() {
     }
 }
 
-/// Where too few hosts are left for a majority, the operator is warned before the leave begins, and accepts the cost.
+/// Cases that would lose quorum are not tested, because the operator is warned beforehand and accepts the outage.
 #[test]
-fn a_leave_silences_nobody() {
+fn graceful_leave_does_not_disrupt_peers() {
     for (policy, hosts) in [(Partition::Serve, 2), (Partition::Serve, 3), (Partition::Majority, 3)] {
         for host in 0..hosts {
             breaks_nothing(20, &[at(4000, Fault::Leave { host })], &config(hosts, policy));
@@ -183,7 +184,7 @@ fn a_leave_silences_nobody() {
 }
 
 #[test]
-fn drains_and_weights_cost_nobody_anything() {
+fn drains_and_weight_changes_cause_no_disruption() {
     let command = |ms, host, command| at(ms, Fault::Command { host, command });
     let plan = [
         command(4000, 1, AdminCommand::Drain),
@@ -197,9 +198,9 @@ fn drains_and_weights_cost_nobody_anything() {
     }
 }
 
-/// The others stop counting on a host while it is not heard; then it is heard again, deaf, before it takes over.
+/// A host is excluded while it is silent. It is then heard again before it takes over, but still cannot receive.
 #[test]
-fn a_lease_ends_when_a_host_is_heard_again_that_has_not_heard() {
+fn lease_ends_when_peer_returns_without_acknowledging() {
     let plan = [at(4000, cut(&[0], &[1], 3000)), at(4000, cut(&[1], &[0], 650))];
     breaks_nothing(100, &plan, &config(2, Partition::Serve));
 }
@@ -211,7 +212,7 @@ fn with_timing(heartbeat_ms: u64, lease_ms: u64, hosts: usize) -> Config {
 }
 
 #[test]
-fn the_shortest_leases_have_one_owner_when_one_way_is_cut() {
+fn one_way_failure_with_short_leases_causes_no_split_brain() {
     for (loss, heartbeat_ms, lease_ms) in [(0, 50, 250), (100, 100, 500), (300, 50, 250)] {
         let plan =
             [at(3500, Fault::Weather { loss, doubles: 0, slow_ms: 8 }), at(4000, cut(&[0], &[1], 2000))];
@@ -219,9 +220,9 @@ fn the_shortest_leases_have_one_owner_when_one_way_is_cut() {
     }
 }
 
-/// A joining host hears no other, and the only other host hears it a tenth of a second late.
+/// A joining host hears no peers, and its only peer hears it with a delay of 100 ms.
 #[test]
-fn a_newcomer_that_is_heard_late_has_not_taken_over_before() {
+fn joining_host_does_not_take_over_before_it_is_heard() {
     let plan = [
         at(1000, Fault::Kill { host: 1 }),
         at(4900, cut(&[0], &[1], 4000)),
@@ -231,10 +232,10 @@ fn a_newcomer_that_is_heard_late_has_not_taken_over_before() {
     breaks_nothing(50, &plan, &config(2, Partition::Serve));
 }
 
-/// A joining host hears no other. The only other host hears its first reports late, and then its kernel hangs, which would have
-/// to shorten a lease.
+/// A joining host hears no peers. Its only peer receives its first reports late, and that peer's kernel then hangs, so
+/// it could not shorten its lease.
 #[test]
-fn no_lease_need_be_shortened_for_a_newcomer() {
+fn joining_host_does_not_require_shortening_a_lease() {
     let plan = [
         at(1000, Fault::Kill { host: 1 }),
         at(4900, cut(&[0], &[1], 4000)),
@@ -245,9 +246,9 @@ fn no_lease_need_be_shortened_for_a_newcomer() {
     breaks_nothing(100, &plan, &config(2, Partition::Serve));
 }
 
-/// A checkpoint that cannot be written leaves the former one in place.
+/// A failed checkpoint write leaves the previous checkpoint in place.
 #[test]
-fn an_old_checkpoint_makes_no_second_owner() {
+fn stale_checkpoint_causes_no_split_brain() {
     let plan = [
         at(4000, Fault::NoCheckpoint { host: 0, ms: 4000, removed: false }),
         at(4100, Fault::Unplug { host: 0, ms: 50, gossip_too: false }),
@@ -260,9 +261,9 @@ fn an_old_checkpoint_makes_no_second_owner() {
     }
 }
 
-/// ns2 is dead. Its reports arrive again, in the old order, at ns1, which has just started.
+/// Host ns2 is down. Its reports are replayed in their original order to ns1, which has just started.
 #[test]
-fn the_words_of_the_dead_said_again_keep_nobody_from_agreeing() {
+fn replayed_reports_from_failed_host_do_not_block_agreement() {
     for policy in BOTH {
         for seed in 0..20 {
             let config = Config { seed, ..config(3, policy) };
@@ -280,9 +281,10 @@ fn the_words_of_the_dead_said_again_keep_nobody_from_agreeing() {
     }
 }
 
-/// ns2 dies while its datagrams do not get out; its last reports arrive seconds later, when all others have gone on without it.
+/// Host ns2 fails while it cannot send. Its last reports arrive seconds later, when all other hosts have moved on
+/// without it.
 #[test]
-fn late_words_of_the_dead_cost_nobody_anything() {
+fn delayed_reports_from_failed_host_cause_no_disruption() {
     let plan = [
         at(4000, Fault::Mute { host: 2, ms: 1000 }),
         at(4700, Fault::Kill { host: 2 }),
@@ -293,12 +295,13 @@ fn late_words_of_the_dead_cost_nobody_anything() {
     }
 }
 
-/// ns3 leaves, and waits for its connections. It is cut off while the others change to another definition, so it has the old one
-/// when ns4 dies, or when all others are restarted. It holds no slices, so no host waits for it.
+/// Host ns3 is leaving and waits for its connections to close. It is cut off while the others switch to a new
+/// configuration, so it still has the old one when ns4 fails or all others are restarted. It holds no slices, so no
+/// host waits for it.
 #[test]
-fn a_host_that_waits_for_its_connections_keeps_nobody_from_agreeing() {
+fn leaving_host_with_connections_does_not_block_agreement() {
     for all_anew in [false, true] {
-        // With the other policy ns3 serves the clients on its side meanwhile.
+        // With the other policy, ns3 would serve the clients on its side in the meantime.
         let mut world = whole(&Config { connections_end: 0, ..config(5, Partition::Majority) });
         world.befall(Fault::Leave { host: 3 });
         passes(&mut world, 1000);
@@ -317,10 +320,10 @@ fn a_host_that_waits_for_its_connections_keeps_nobody_from_agreeing() {
     }
 }
 
-/// The last report of ns2 is late, so it acknowledges nothing new: it bounds the others' leases until ns2 has been silent for
-/// half a lease, and that is shortly before these end.
+/// The last report from ns2 is delayed, so it acknowledges nothing new. It limits the other hosts' leases until ns2 has
+/// been silent for half a lease, which is shortly before they expire.
 #[test]
-fn the_last_word_of_the_dead_may_be_late() {
+fn leases_survive_delayed_last_report_from_failed_host() {
     let config = config(4, Partition::Serve);
     for late_ms in (200..290).step_by(10) {
         let mut world = whole(&config);
@@ -333,9 +336,9 @@ fn the_last_word_of_the_dead_may_be_late() {
     }
 }
 
-/// A host is away for any time, in any way: the others notice neither that nor its return.
+/// A host is absent for various durations and reasons. Neither its absence nor its return affects the others.
 #[test]
-fn a_host_that_comes_back_costs_nobody_anything() {
+fn returning_host_causes_no_disruption() {
     type Away = fn(u64) -> Vec<Planned>;
     let ways: [(&str, Away); 7] = [
         ("mute", |ms| vec![at(4000, Fault::Mute { host: 1, ms })]),
@@ -365,18 +368,18 @@ fn a_host_that_comes_back_costs_nobody_anything() {
     assert!(broken.is_empty(), "{} times:\n{}", broken.len(), broken.join("\n"));
 }
 
-/// All others have died, and clients are few: the host must not take itself for deaf.
+/// All other hosts have failed and there is little client traffic. The host must not conclude that it is isolated.
 #[test]
-fn the_last_host_serves_however_few_its_clients_are() {
+fn last_host_serves_with_little_client_traffic() {
     for frames_every_ms in [100, 500, 2000] {
         let config = Config { frames_every_ms, ..config(2, Partition::Serve) };
         breaks_nothing(20, &[at(4000, Fault::Kill { host: 0 })], &config);
     }
 }
 
-/// A machine with the secret sends reports under a name that no definition has.
+/// A machine that has the secret sends reports under a name that is not in any configuration.
 #[test]
-fn names_outside_the_definition_count_for_nothing() {
+fn ignores_reports_from_unconfigured_hosts() {
     let mut world = whole(&config(3, Partition::Serve));
     let definition = world.cluster.definition;
     for seq in 1..100 {
@@ -391,7 +394,7 @@ fn names_outside_the_definition_count_for_nothing() {
 }
 
 #[test]
-fn the_last_incarnation_of_all_is_no_end() {
+fn cluster_survives_maximum_incarnation_number() {
     let mut world = whole(&config(3, Partition::Serve));
     let stamp = Stamp { incarnation: u64::MAX, seq: 1 };
     let definition = world.cluster.definition;
@@ -401,10 +404,10 @@ fn the_last_incarnation_of_all_is_no_end() {
     assert_eq!(world.run(world.now + 4000 * MS, others_serve), Ok(true));
 }
 
-/// Damages of one port that real networks have, for several leases. No other host loses its lease, and no slice of another one is
-/// unserved for longer than a move takes.
+/// Applies realistic impairments to one port for several leases. No other host loses its lease, and no other host's
+/// slice is unserved for longer than a move takes.
 #[test]
-fn a_damaged_port_costs_its_own_host_alone() {
+fn impaired_port_affects_only_its_own_host() {
     let none = Damage::default();
     let damages = [
         ("receives 3 % of its frames", Damage { loss: 970, ..none }, none),
@@ -432,10 +435,10 @@ fn a_damaged_port_costs_its_own_host_alone() {
     assert!(broken.is_empty(), "{}", broken.join("\n"));
 }
 
-/// A host hears and answers late, by about a lease in all. For a moment it hears no majority and reports that; the report comes
-/// when the lease that it ends has almost run out.
+/// A host's round trip is delayed by about one lease. It briefly loses quorum and reports that, but the report only
+/// arrives when the lease that it revokes has almost expired.
 #[test]
-fn a_host_that_is_late_by_a_lease_costs_the_majority_nothing() {
+fn host_delayed_by_a_lease_does_not_disrupt_majority() {
     let config = Config { kind: Kind::Lone(1), trouble_ms: 9000, ..config(4, Partition::Serve) };
     let late = |late_ms| Damage { late_ms, ..Damage::default() };
     let mut broken = Vec::new();
@@ -449,9 +452,10 @@ fn a_host_that_is_late_by_a_lease_costs_the_majority_nothing() {
     assert!(broken.is_empty(), "{}", broken.join("\n"));
 }
 
-/// Its host has the name of one of ours, and a later incarnation. Another host of ours dies and returns meanwhile.
+/// The foreign cluster's host has the same name as one of ours, and a later incarnation. Meanwhile, another of our
+/// hosts fails and comes back.
 #[test]
-fn a_stranger_with_the_secret_or_without_costs_nothing() {
+fn foreign_cluster_causes_no_disruption() {
     for has_secret in [true, false] {
         let mut world = whole(&config(3, Partition::Serve));
         let incarnation = node(&world, 0).incarnation();
@@ -466,7 +470,7 @@ fn a_stranger_with_the_secret_or_without_costs_nothing() {
 }
 
 #[test]
-fn a_cluster_waits_for_a_foreign_owner_and_a_host_whose_answers_vanish_yields() {
+fn waits_for_foreign_owner_and_fails_over_on_lost_replies() {
     let mut world = asleep(&config(3, Partition::Serve));
     world.befall(Fault::ForeignOwner { ms: 5000 });
     (0..3).for_each(|host| world.start(host, Incarnation::Later));
@@ -478,10 +482,10 @@ fn a_cluster_waits_for_a_foreign_owner_and_a_host_whose_answers_vanish_yields() 
     assert_eq!((owned(&world)[0], owned(&world).iter().sum()), (0, 16));
 }
 
-/// The host's word that it stays aside comes late, so the others may lose their slices, but not for good. Where no router tells
-/// it of its trouble, it may be the one that serves afterwards.
+/// The host's report that it is held down arrives late, so the others may lose their slices temporarily. If there is no
+/// router to reveal its fault, it may be the one that serves afterwards.
 #[test]
-fn after_a_host_has_become_late_both_ways_all_slices_are_served_again() {
+fn cluster_recovers_from_bidirectional_delay() {
     let bursts = |burst_ms| Damage { burst_ms, ..Damage::default() };
     let plan = [at(4000, Fault::Port { host: 1, into: bursts(687), out: bursts(535), ms: 60_000 })];
     for seed in 60..100 {

@@ -1,4 +1,4 @@
-//! The protocol keeps its promises, and the simulator tests them as intended.
+//! Checks that the protocol upholds its invariants and that the simulator exercises them as intended.
 
 use onemac_core::node::Partition;
 use onemac_sim::config::Config;
@@ -12,23 +12,24 @@ fn series(seeds: u64) -> Series {
 }
 
 #[test]
-fn two_thousand_runs_break_no_promise() {
+fn invariants_hold_in_two_thousand_runs() {
     let summary = run_all(&series(2000), |_| {});
     assert_eq!(summary.violations, []);
     assert_eq!(summary.runs, 2000);
-    // The faults are real: many of them, of each kind, and partitions with an owner on either side.
+    // Verify the fault coverage: there must be many faults of every kind, and partitions with an owner on each side.
     let counts = summary.counts;
-    // Vanishing replies are planned only behind an ordinary router.
+    // Lost replies are only planned behind an ordinary router.
     let is_frequent = |(kind, count): (&String, &u64)| *count > if kind == "AnswersVanish" { 15 } else { 30 };
     assert!(counts.faults.values().sum::<u64>() > 20_000 && summary.excused.times > 5, "{counts:?}");
     assert!(counts.faults.len() == 34 && counts.faults.iter().all(is_frequent), "{counts:?}");
-    // The runs are real in which only one host may notice a fault.
+    // There must also be enough runs in which a fault may affect only one host.
     assert!(counts.judged > 350, "{counts:?}");
 }
 
-/// Connections live on a host outside the view: in run 10030 while an heir answers for the dead, in 26010 while an agent restarts.
+/// In two of these runs, a host outside the view has open connections: in run 10030 while a successor sends resets for
+/// a failed host, and in run 26010 while an agent restarts.
 #[test]
-fn an_admin_breaks_no_promise() {
+fn invariants_hold_in_admin_runs() {
     for from in [10_000, 26_000] {
         let summary = run_all(&Series { from, admin: true, ..series(250) }, |_| {});
         assert_eq!((summary.violations, summary.runs), (vec![], 250));
@@ -36,14 +37,14 @@ fn an_admin_breaks_no_promise() {
 }
 
 #[test]
-fn a_majority_is_never_excused() {
+fn majority_policy_never_allows_split_brain() {
     let all = Series { partition: Some(Partition::Majority), ..series(300) };
     let summary = run_all(&all, |_| {});
     assert_eq!((summary.violations, summary.excused.times), (vec![], 0));
 }
 
 #[test]
-fn a_seed_is_the_same_run_to_the_letter() {
+fn same_seed_produces_identical_trace() {
     for seed in [1, 7, 42] {
         let config = Config::of_seed(seed, None, None);
         let once = run(&config, &plan(&config), true);

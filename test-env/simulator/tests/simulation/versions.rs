@@ -1,4 +1,4 @@
-//! Hosts that speak another version of the protocol.
+//! Tests for hosts that use different protocol versions.
 
 use onemac_core::node::{HoldReason, Input, Partition};
 use onemac_core::report::{Part, Stamp};
@@ -18,7 +18,7 @@ fn start(world: &mut World, hosts: &[usize]) {
     hosts.iter().for_each(|host| world.start(*host, Incarnation::Later));
 }
 
-/// Lets hosts hear for `ms` milliseconds that ns2, of another version, takes this part.
+/// For `ms` milliseconds, feeds `hosts` reports saying that ns2 uses a different version and has this role.
 fn hears(world: &mut World, hosts: &[usize], part: Part, newer: bool, ms: u64) {
     for _ in 0..ms / 100 {
         let stamp = Stamp { incarnation: 1, seq: world.now };
@@ -29,13 +29,13 @@ fn hears(world: &mut World, hosts: &[usize], part: Part, newer: bool, ms: u64) {
     }
 }
 
-/// Returns the part that a host takes now, and the number of slices that it accepts.
+/// Returns a host's current role and the number of slices that it accepts.
 fn takes(world: &World, host: usize) -> (Part, u32) {
     (node(world, host).report().part(), world.accepts(host).len())
 }
 
 #[test]
-fn who_joins_waits_for_those_who_serve_and_for_newer_ones_that_are_about_to() {
+fn joining_host_waits_for_serving_peers_and_newer_candidates() {
     for (part, newer, waits) in [
         (Part::Serves, false, true),
         (Part::Serves, true, true),
@@ -52,14 +52,14 @@ fn who_joins_waits_for_those_who_serve_and_for_newer_ones_that_are_about_to() {
             assert_eq!(status(&world, host).hold, expected, "{part:?}, newer: {newer}");
         }
         assert_eq!(owned(&world).iter().sum::<u32>(), if waits { 0 } else { SLICES });
-        // The hosts of the other version have gone.
+        // The hosts with the other version are now down.
         passes(&mut world, 3000);
         assert_eq!(owned(&world).iter().sum::<u32>(), SLICES);
     }
 }
 
 #[test]
-fn where_both_serve_the_older_version_gives_way() {
+fn older_version_yields_when_both_serve() {
     for (part, newer, stays) in
         [(Part::Serves, false, true), (Part::Candidate, true, true), (Part::Serves, true, false)]
     {
@@ -73,9 +73,9 @@ fn where_both_serve_the_older_version_gives_way() {
     }
 }
 
-/// Hosts of the newer version have served without being heard: no host is left to which this one could hand over.
+/// Hosts with the newer version have been serving without being heard, so there is no host left to hand over to.
 #[test]
-fn a_host_that_leaves_gives_way_to_a_newer_version_too() {
+fn leaving_host_yields_to_newer_version() {
     let mut world = whole(&serve());
     world.kill(2);
     passes(&mut world, 2000);
@@ -87,9 +87,9 @@ fn a_host_that_leaves_gives_way_to_a_newer_version_too() {
     assert_eq!(world.accepts(0).len(), 0);
 }
 
-/// Anybody can record gossip and frames, and send them again.
+/// Anyone can record gossip and frames and replay them.
 #[test]
-fn an_old_word_of_another_version_is_none() {
+fn ignores_replayed_report_from_other_version() {
     let mut world = whole(&serve());
     world.kill(2);
     passes(&mut world, 2000);
@@ -102,9 +102,9 @@ fn an_old_word_of_another_version_is_none() {
     assert_eq!(node(&world, 0).incarnation(), incarnation);
 }
 
-/// A host that is not configured is no reason for a new incarnation.
+/// A host that is not in the configuration must not trigger a new incarnation.
 #[test]
-fn who_is_not_in_the_definition_holds_nobody_back() {
+fn ignores_other_version_from_unconfigured_host() {
     let mut world = whole(&config(2, Partition::Serve));
     let incarnation = node(&world, 0).incarnation();
     let stamp = Stamp { incarnation: 1, seq: 1 };
@@ -115,9 +115,9 @@ fn who_is_not_in_the_definition_holds_nobody_back() {
     assert_eq!(node(&world, 0).incarnation(), incarnation);
 }
 
-/// Another host of that version may be about to serve as well.
+/// Another host with that version may also be about to serve.
 #[test]
-fn who_has_waited_says_for_an_expiry_that_it_is_about_to_serve() {
+fn waiting_host_announces_candidacy_for_one_expiry() {
     for newer in [true, false] {
         let mut world = asleep(&serve());
         start(&mut world, &[0]);
@@ -132,10 +132,10 @@ fn who_has_waited_says_for_an_expiry_that_it_is_about_to_serve() {
     }
 }
 
-/// A joining host of another version waits; its process sleeps for less than a stall, wakes by its timer, and the reports of the
-/// serving hosts are still in its socket.
+/// A joining host with a different version is waiting. Its process is paused for less than the stall threshold, and its
+/// timer fires while the serving hosts' reports are still queued in its socket.
 #[test]
-fn a_nap_does_not_count_as_silence_of_another_version() {
+fn short_pause_does_not_expire_peers_of_other_version() {
     for offset in (0..100).step_by(20) {
         for ms in [700, 750, 780, 795] {
             let mut world = asleep(&serve());
@@ -154,14 +154,15 @@ fn a_nap_does_not_count_as_silence_of_another_version() {
     }
 }
 
-/// Returns a world in which ns0 and ns1 speak the old version, and ns2 the new one.
+/// Returns a world in which ns0 and ns1 use the old protocol version, and ns2 uses the new one.
 fn two_versions(partition: Partition) -> World {
     let mut world = asleep(&config(3, partition));
     world.hosts[2].version = 2;
     world
 }
 
-/// Lets both versions run for `ms` milliseconds, never serving both at once; returns the number of slices that each accepts then.
+/// Runs both versions for `ms` milliseconds, asserting that they never serve at the same time. Returns the number of
+/// slices that each version accepts at the end.
 fn side_by_side(world: &mut World, ms: u64) -> (u32, u32) {
     let mut accepted = (0, 0);
     for _ in 0..ms / 20 {
@@ -173,9 +174,9 @@ fn side_by_side(world: &mut World, ms: u64) -> (u32, u32) {
     accepted
 }
 
-/// One version serves, whichever starts first, and however much earlier.
+/// Exactly one version serves, regardless of which starts first and by how much.
 #[test]
-fn hosts_of_two_versions_that_start_together_never_serve_side_by_side() {
+fn different_versions_never_serve_simultaneously() {
     for later in (0..3000).step_by(100) {
         for (first, second) in [(&[0, 1][..], &[2][..]), (&[2], &[0, 1])] {
             let mut world = two_versions(Partition::Serve);
@@ -188,17 +189,18 @@ fn hosts_of_two_versions_that_start_together_never_serve_side_by_side() {
     }
 }
 
-/// Two of three hosts have the old version, one has the new one, and all start at once (power is back).
+/// Two of three hosts have the old version and one has the new one. All start at the same time, as after a power
+/// failure.
 #[test]
-fn a_majority_does_not_wait_for_ever_for_a_minority_of_a_newer_version() {
+fn majority_does_not_wait_forever_for_newer_minority() {
     let mut world = two_versions(Partition::Majority);
     start(&mut world, &[0, 1, 2]);
     assert_eq!(side_by_side(&mut world, 10_000), (SLICES, 0));
 }
 
-/// The same with `serve`, where the one new host has no carrier for a while.
+/// Like the previous test, but with the `serve` policy, and the upgraded host temporarily has no carrier.
 #[test]
-fn nobody_waits_for_a_newer_version_that_cannot_serve() {
+fn does_not_wait_for_newer_version_that_cannot_serve() {
     let mut world = two_versions(Partition::Serve);
     start(&mut world, &[0, 1, 2]);
     world.befall(Fault::Unplug { host: 2, ms: 10_000, gossip_too: false });
@@ -206,9 +208,9 @@ fn nobody_waits_for_a_newer_version_that_cannot_serve() {
     assert_eq!(side_by_side(&mut world, 4000), (SLICES, 0));
 }
 
-/// The last host of a version is told to leave while it has connections, and then to stay after all.
+/// The last host of a version is asked to leave while it has connections, and is then resumed.
 #[test]
-fn the_last_host_of_a_version_hands_over_when_it_is_stopped() {
+fn last_host_of_a_version_hands_over_when_stopped() {
     for (leaver, other) in [(0, 2), (2, 0)] {
         let mut world = two_versions(Partition::Serve);
         start(&mut world, &[leaver]);
