@@ -1,4 +1,4 @@
-//! A terminal for a program, which a test can read, by Debian's tmux.
+//! Runs a command in a terminal whose screen a test can read, using Debian's tmux.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,7 +10,7 @@ use onemac_testkit::command;
 use crate::process::Process;
 use crate::wait::poll_until;
 
-/// A terminal of 80 columns and 24 lines. Dropping it ends its program.
+/// A terminal with 80 columns and 24 rows. Dropping it terminates the command that runs in it.
 #[derive(Debug)]
 pub struct Terminal {
     _server: Process,
@@ -18,10 +18,10 @@ pub struct Terminal {
 }
 
 impl Terminal {
-    /// Runs a program in a new terminal, whose files are in `dir`. Its environment is the test's.
+    /// Runs a command in a new terminal, which keeps its files in `dir`. The command inherits the test's environment.
     ///
     /// # Errors
-    /// When tmux does not start.
+    /// Returns an error if tmux fails to start.
     pub fn run(program: &Command, dir: &Path) -> Result<Self> {
         let socket = dir.join("tmux");
         let mut server = Command::new("tmux");
@@ -35,18 +35,18 @@ impl Terminal {
         Ok(terminal)
     }
 
-    /// The text on the screen.
+    /// Returns the text on the screen.
     ///
     /// # Errors
-    /// When the program has ended.
+    /// Returns an error if the command has exited.
     pub fn text(&self) -> Result<String> {
         command::finish(&mut self.tmux(&["capture-pane", "-p"])).context("the program has ended")
     }
 
-    /// Presses keys, by tmux's names: `q`, `Down`, `Enter`.
+    /// Sends key presses, using tmux's key names such as `q`, `Down` and `Enter`.
     ///
     /// # Errors
-    /// When the program has ended.
+    /// Returns an error if the command has exited.
     pub fn press(&self, keys: &[&str]) -> Result<()> {
         command::finish(self.tmux(&["send-keys"]).args(keys)).map(drop)
     }

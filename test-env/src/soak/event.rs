@@ -1,4 +1,4 @@
-//! The events of a run.
+//! The events that occur during a soak test.
 
 use std::fmt;
 use std::fs;
@@ -15,9 +15,9 @@ use crate::Host;
 use crate::flood::Flood;
 use crate::moves::Move;
 
-/// Number of the host whose agent lives from the beginning to the end; the others die and return.
+/// Number of the host whose agent runs for the whole test. The other hosts fail and come back.
 const WITNESS: u8 = 1;
-/// Address of each host's page.
+/// Address of each host's status page.
 pub(super) const PAGE: &str = "127.0.0.1:9946";
 const FRAMES_A_SECOND: u32 = 3000;
 const FLOOD: Duration = Duration::from_secs(2);
@@ -25,15 +25,15 @@ const FLOOD: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Event {
     Move(Move),
-    /// The death of a host by a power cut, or of its agent alone; and the return.
+    /// A host loses power or only its agent crashes, and it later comes back.
     Death {
         host: u8,
         power: bool,
     },
-    /// An agent is stopped for less than a lease.
+    /// An agent is suspended for less than one lease.
     Pause(u8),
     Flood,
-    /// Requests that people and programs make all day.
+    /// Routine requests from operators and monitoring tools.
     Questions,
 }
 
@@ -42,7 +42,7 @@ impl Event {
         matches!(self, Self::Death { .. })
     }
 
-    /// Name of the event, without a host.
+    /// Returns the name of the event, without the host.
     pub(super) fn kind(self) -> String {
         match self {
             Self::Move(what) => what.kind().to_string(),
@@ -65,7 +65,7 @@ impl fmt::Display for Event {
     }
 }
 
-/// Whether the move would end or restart the agent that is to live all the time.
+/// Returns whether the operation would stop or restart the agent that must run for the whole test.
 fn ends_witness(what: Move) -> bool {
     matches!(
         what,
@@ -74,12 +74,12 @@ fn ends_witness(what: Move) -> bool {
 }
 
 impl Soak<'_> {
-    /// Draws the next event; half of them are an operator's moves.
+    /// Picks the next random event. Half of all events are maintenance operations.
     pub(super) fn draw(&mut self, moves: &mut impl Iterator<Item = Move>) -> Result<Event> {
         let model = self.operator.model();
         let serving = model.may_serve();
         let can_die = model.living().len() > 2 && serving.len() > 1;
-        // A weight that was typed at a host may not outlast its death, and then the model would be wrong.
+        // A weight set on the command line may not survive a failure of the host, which would make the model wrong.
         let mortal = |host: &u8| can_die && *host != WITNESS && model.weight(*host).is_some();
         let mortal: Vec<u8> = serving.into_iter().filter(mortal).collect();
         let (kind, host) = (self.dice.below(16), self.dice.pick(&mortal).copied());
@@ -134,7 +134,8 @@ impl Soak<'_> {
         }
     }
 
-    /// Asks a host. The answers are not judged, since a busy machine may be slow; but a broken definition must be refused.
+    /// Sends a random request to a host. Responses are not checked, because a busy machine may be slow, but an invalid
+    /// configuration must be rejected.
     fn question(&mut self) -> Result<()> {
         let living = self.operator.model().living();
         let number = *self.dice.pick(&living).context("nobody lives")?;
@@ -159,7 +160,7 @@ impl Soak<'_> {
             n => {
                 let command = commands[n - 2];
                 let mut ask = host.netns().command("timeout");
-                // A command that follows is killed without a message.
+                // A command with `--follow` never exits, so it is killed without warning.
                 ask.args(["-s", "KILL", if command.contains(&"--follow") { "1" } else { "20" }]);
                 ask.arg(host.program()?).args(command);
                 if !["check", "plan"].contains(&command[0]) {
@@ -181,7 +182,7 @@ fn refuses_a_broken_definition(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Opens a connection to the page, and closes it before the answer, or even without a request.
+/// Connects to the status page and disconnects before the response arrives, optionally without even sending a request.
 fn look_at_page(host: &Host, asks: bool) -> Result<()> {
     host.netns().within(|| {
         let mut page = TcpStream::connect(PAGE)?;

@@ -1,5 +1,6 @@
-//! Real agents for hours among everything that may happen to them: moves, deaths, reloads, restarts, commands, floods. At regular
-//! points the cluster is as in the beginning, and the hosts' resources must be too.
+//! Soak test that runs real agents for hours through maintenance operations, host failures, reloads, restarts, commands
+//! and floods. At regular intervals, the cluster is restored to its initial state, and each host's resource usage must
+//! return to its initial level too.
 
 mod connections;
 mod event;
@@ -25,20 +26,20 @@ use crate::watch::{Signs, log_length, logged_since};
 use crate::{Host, owned_slices};
 
 const HOSTS: u8 = 4;
-/// Clients that send a hundred numbers a second.
+/// A client load of 100 queries per second.
 const QUERIES: Load = Load { v4: 25, v6: 25, every: Duration::from_millis(500) };
-/// Long enough that no agent loses it because of other work on the machine.
+/// A lease that is long enough not to expire because of other work on the machine.
 const LEASE: &str = "3s";
-/// Time limit for each wait; a busy machine is no failure.
+/// Timeout for each wait. It is long so that a busy machine does not cause a failure.
 const PATIENCE: Duration = Duration::from_secs(300);
-/// Time limit until every client is served again.
+/// Timeout for every client to be served again.
 const SERVED: Duration = Duration::from_secs(60);
-/// Time limit until no work for ended connections is left.
+/// Timeout for all work related to closed connections to finish.
 const QUIET: Duration = Duration::from_secs(60);
-/// Time for which the kernels keep connections that have ended.
+/// How long conntrack keeps closed connections.
 const REMEMBERED: Duration = Duration::from_secs(2);
 
-/// Four hosts, all with the page for people, which gets requests too.
+/// Returns a plan for four hosts with the status page enabled, so that it gets requests too.
 #[must_use]
 pub fn plan() -> Plan {
     let mut plan = Plan::hosts(HOSTS).lease(LEASE);
@@ -59,17 +60,17 @@ pub struct Soak<'a> {
     clients: Option<Clients>,
     periods: u64,
     verbose: bool,
-    /// Resources of each host after the first period.
+    /// Resource counts of each host after the first period.
     first: Option<Vec<Inventory>>,
     numbers: Numbers,
     signs: Signs,
-    /// Length of each host's log that has been read.
+    /// How much of each host's log has been read so far.
     logged: Vec<usize>,
     done: BTreeMap<String, usize>,
     failures: Vec<String>,
 }
 
-/// Counts since the beginning.
+/// Query counts since the start of the run.
 #[derive(Debug, Default)]
 struct Numbers {
     sent: usize,
@@ -78,11 +79,11 @@ struct Numbers {
 }
 
 impl<'a> Soak<'a> {
-    /// Starts all programs on a lab by [`plan`]. The run takes this part of a processor, as far as pauses between the events can
-    /// achieve that. If `verbose`, it prints each event.
+    /// Starts all processes in a lab that was built from [`plan`]. The run pauses between events to limit its usage to
+    /// the fraction `cpu` of one CPU, as far as possible. If `verbose` is set, each event is printed.
     ///
     /// # Errors
-    /// When a program does not start.
+    /// Returns an error if a process fails to start.
     pub fn begin(lab: &'a Lab, seed: u64, cpu: f64, verbose: bool) -> Result<Self> {
         lab.start_responders()?;
         lab.start_echoes()?;
@@ -113,17 +114,17 @@ impl<'a> Soak<'a> {
         })
     }
 
-    /// Duration of the run so far.
+    /// Returns the duration of the run so far.
     #[must_use]
     pub fn elapsed(&self) -> Duration {
         self.pace.elapsed()
     }
 
-    /// Makes events for this time; then restores the beginning, and counts resources. An error is recorded as a failure, and the
-    /// run goes on.
+    /// Runs random events for `span`, then restores the initial state and counts resources. Errors are recorded as
+    /// failures, and the run continues.
     ///
     /// # Errors
-    /// When the run cannot go on.
+    /// Returns an error if the run cannot continue.
     pub fn period(&mut self, span: Duration) -> Result<()> {
         match self.try_period(span) {
             Ok(()) => Ok(()),
@@ -161,7 +162,7 @@ impl<'a> Soak<'a> {
         self.count()
     }
 
-    /// Stops the clients. A number that was answered twice is always a failure.
+    /// Stops the clients. A duplicate reply always counts as a failure.
     fn stop_clients(&mut self) -> Result<()> {
         let Some(clients) = self.clients.take() else { return Ok(()) };
         let results = clients.stop()?;
@@ -179,7 +180,7 @@ impl<'a> Soak<'a> {
         self.failures.push(what);
     }
 
-    /// Records a failure; while the machine kept agents from running, it only prints the problem.
+    /// Records a failure, or only prints it if the machine stalled an agent.
     fn judge(&mut self, what: String, starved: bool) {
         if starved {
             say!("{:5.1} ignored, because the machine stalled an agent: {what}", self.minutes());
@@ -188,8 +189,8 @@ impl<'a> Soak<'a> {
         }
     }
 
-    /// Whether an agent has lost its lease, or has stood still for as long, since the last call. In this test only other work on
-    /// the machine can cause that.
+    /// Returns whether, since the last call, an agent has lost its lease or stalled for the length of one. In this
+    /// test, only other work on the machine can cause that.
     fn agents_starved(&mut self) -> Result<bool> {
         let mut signs = Signs::default();
         for (number, (host, read)) in (1..).zip(self.lab.hosts().iter().zip(&mut self.logged)) {
@@ -220,7 +221,7 @@ impl<'a> Soak<'a> {
         self.elapsed().as_secs_f64() / 60.0
     }
 
-    /// Makes an event, and checks its effects.
+    /// Runs an event and checks its effects.
     fn run(&mut self, event: Event) -> Result<()> {
         let name = event.to_string();
         progress::tell(format!("{:.1} min: {name}", self.minutes()));
@@ -237,7 +238,7 @@ impl<'a> Soak<'a> {
             return self.open_connections();
         }
         if event.is_death() {
-            // The dead host's clients are gone, and new ones come.
+            // Replace the failed host's clients with new ones.
             self.close_connections(&name)?;
             self.open_connections()?;
         }
@@ -268,7 +269,7 @@ impl<'a> Soak<'a> {
         Ok(())
     }
 
-    /// Restores the beginning: all hosts are present and serve by the first definition.
+    /// Restores the initial state, in which all hosts are present and serve with the original configuration.
     fn restore(&mut self) -> Result<()> {
         for host in 1..=HOSTS {
             let back = [
@@ -288,7 +289,7 @@ impl<'a> Soak<'a> {
         self.lab.settles_within(PATIENCE)
     }
 
-    /// Restarts all agents from the beginning, after a failure.
+    /// Restarts all agents from a clean state after a failure.
     fn start_over(&mut self) -> Result<()> {
         self.connections.forget();
         self.lab.hosts().iter().for_each(Host::kill_agent);
@@ -299,12 +300,12 @@ impl<'a> Soak<'a> {
         }
         self.lab.start_agents()?;
         self.lab.settles_within(PATIENCE)?;
-        // A new process uses another amount of memory.
+        // Discard the baseline, because new processes use a different amount of memory.
         self.first = None;
         self.agents_starved().map(drop)
     }
 
-    /// Waits until no work is under way, counts the resources, and compares them with the first count.
+    /// Waits until the cluster is idle, counts the resources, and compares them with the baseline.
     fn count(&mut self) -> Result<()> {
         progress::tell("counting");
         if let Err(error) = poll_until(QUIET, || self.is_idle()) {
@@ -344,14 +345,14 @@ impl<'a> Soak<'a> {
             let moving: u64 = services.filter_map(|service| service["moving"].as_u64()).sum();
             ensure!(moving == 0, "{moving} slices of {} are moving", host.name());
             ensure!(owned_slices(&status)? > 0, "{} owns nothing", host.name());
-            // A status costs as much as a second of an idle agent.
+            // A status request costs as much CPU time as an idle agent uses in a second.
             sleep(Duration::from_millis(250));
         }
         Ok(true)
     }
 }
 
-/// Starts the agents, and returns their messages meanwhile.
+/// Starts the agents and returns a recording of the messages that they exchange during startup.
 fn recorded(lab: &Lab) -> Result<Recording> {
     let taps = Taps::set(lab)?;
     lab.start_agents()?;
@@ -359,7 +360,7 @@ fn recorded(lab: &Lab) -> Result<Recording> {
     taps.recorded()
 }
 
-/// Shortens the time for which ended connections are kept: otherwise they would be counted for minutes.
+/// Shortens the conntrack timeouts for closed connections, which would otherwise be counted for minutes.
 fn forget_soon(host: &Host) -> Result<()> {
     let names = ["time_wait", "fin_wait", "last_ack", "close_wait", "close"];
     let names = names.map(|name| format!("net.netfilter.nf_conntrack_tcp_timeout_{name}"));

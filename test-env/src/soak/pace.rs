@@ -1,4 +1,4 @@
-//! Pauses, so that a run of hours leaves the machine to others.
+//! Throttles the soak test, so that a run of several hours leaves CPU time for other work.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -15,9 +15,9 @@ const STEP: Duration = Duration::from_millis(500);
 pub(super) struct Pace<'a> {
     lab: &'a Lab,
     began: Instant,
-    /// Processor time spent at the beginning.
+    /// CPU time that had been used at the start of the run.
     before: Duration,
-    /// Highest share of one processor, on average.
+    /// Limit on the average usage, as a fraction of one CPU.
     most: f64,
 }
 
@@ -30,13 +30,13 @@ impl<'a> Pace<'a> {
         self.began.elapsed()
     }
 
-    /// Average share of a processor that the run has taken.
+    /// Returns the run's average usage so far, as a fraction of one CPU.
     pub(super) fn share(&self) -> Result<f64> {
         let spent = spent(self.lab)?.saturating_sub(self.before);
         Ok(spent.as_secs_f64() / self.elapsed().as_secs_f64())
     }
 
-    /// Waits until the share is low enough, but not beyond `until`.
+    /// Sleeps until the average CPU usage is within the limit, or at most until `until`.
     pub(super) fn rest(&self, until: Instant) -> Result<()> {
         sleep(STEP);
         while Instant::now() < until && self.share()? > self.most {
@@ -46,8 +46,7 @@ impl<'a> Pace<'a> {
     }
 }
 
-/// Processor time of this process, of all programs that it has started and that have ended, and of the agents that
-/// live.
+/// Returns the total CPU time of this process, its terminated children and the running agents.
 fn spent(lab: &Lab) -> Result<Duration> {
     let mut sum = Duration::ZERO;
     for who in [UsageWho::RUSAGE_SELF, UsageWho::RUSAGE_CHILDREN] {

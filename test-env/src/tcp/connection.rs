@@ -1,4 +1,4 @@
-//! One connection that lasts: its bytes, the answers, and its end.
+//! A long-lived client connection that tracks the bytes it sends, their echoes, and how it terminates.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -8,45 +8,46 @@ use std::time::{Duration, Instant};
 
 use super::socket::{self, Info};
 
-/// Limit on bytes without an answer; a connection that has this many sends no more. Below 256, the number of values that a byte
-/// can have.
+/// Maximum number of bytes awaiting an echo. At this limit, the connection stops sending. It must be below 256, the
+/// number of distinct byte values.
 const MOST_WAITING: usize = 250;
-/// Time without an answer after which the kernel's segments are watched.
+/// How long to wait for an echo before starting to track the segments that the kernel sends.
 const WATCH_AFTER: Duration = Duration::from_millis(30);
-/// Limit on the times of segments that are kept.
+/// Maximum number of segment timestamps to keep.
 const MOST_SEGMENTS: usize = 64;
 
-/// Way in which a connection ended.
+/// The reason why a connection terminated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum How {
-    /// The client ended it, and the server ended its side.
+    /// The client closed the connection, and the server closed its side in response.
     Closed,
-    /// The other side sent a reset.
+    /// The peer reset the connection.
     Reset,
-    /// The other side ended the connection without a request.
+    /// The peer closed the connection unexpectedly.
     Eof,
-    /// A returned byte was not the next one: a byte was lost, doubled or changed.
+    /// An echoed byte was out of sequence, so a byte was lost, duplicated or corrupted.
     Garbled,
-    /// Any other error, by its number (errno(3)).
+    /// Any other error, with its errno(3) value.
     Error(i32),
 }
 
-/// The end of a connection.
+/// Describes how and when a connection terminated.
 #[derive(Clone, Debug)]
 pub struct Ended {
-    /// Way in which it ended.
+    /// The reason for the termination.
     pub how: How,
-    /// Time at which the client learned of it.
+    /// Time at which the client noticed the termination.
     pub at: Instant,
-    /// Times at which the client's kernel sent segments, again or for the first time, since the last answer: the last 64 at most,
-    /// each seen up to some 20 ms late except the last one.
+    /// Times at which the client's kernel sent or retransmitted segments since the last echo. At most 64 of the most
+    /// recent are kept. All but the last may have been recorded up to about 20 ms late.
     pub segments: Vec<Instant>,
-    /// Bytes that were never answered.
+    /// Number of bytes that were never echoed.
     pub unanswered: usize,
 }
 
 impl Ended {
-    /// Time from the first segment that was sent after `healed` to the end; zero if the end came before any such segment.
+    /// Returns the time from the first segment sent after `healed` until the connection terminated, or zero if it
+    /// terminated before any such segment was sent.
     #[must_use]
     pub fn told_after(&self, healed: Instant) -> Duration {
         let first = self.segments.iter().find(|sent| **sent >= healed);
@@ -54,24 +55,24 @@ impl Ended {
     }
 }
 
-/// State of one connection.
+/// A snapshot of one connection's state.
 #[derive(Clone, Debug)]
 pub struct Seen {
     /// The client's address and port.
     pub client: SocketAddr,
-    /// Number of the host that serves it.
+    /// Number of the host that serves the connection.
     pub host: Option<u8>,
-    /// Longest time without an answer to a byte, including the one that still waits.
+    /// Longest wait for an echo, including any wait that is still in progress.
     pub longest_gap: Duration,
-    /// Time for which the oldest byte without an answer has waited.
+    /// How long the oldest outstanding byte has been waiting for its echo.
     pub waits: Duration,
-    /// Bytes sent.
+    /// Number of bytes sent.
     pub sent: u64,
-    /// Bytes answered.
+    /// Number of bytes echoed.
     pub answered: u64,
-    /// Segments that the client's kernel sent again.
+    /// Number of segments that the client's kernel retransmitted.
     pub retransmitted: u32,
-    /// The end of the connection, if it has ended.
+    /// How the connection terminated, or `None` if it is still open.
     pub ended: Option<Ended>,
 }
 
@@ -94,15 +95,15 @@ impl fmt::Display for Seen {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Connecting,
-    /// Connected, before the greeting.
+    /// Connected and waiting for the server's greeting.
     Greeting,
     Living,
-    /// The client has ended its side.
+    /// The client has shut down its sending side.
     Closing,
     Ended,
 }
 
-/// One connection and its socket.
+/// A client connection and its socket.
 #[derive(Debug)]
 pub(super) struct Connection {
     socket: Option<TcpStream>,
@@ -111,10 +112,10 @@ pub(super) struct Connection {
     host: Option<u8>,
     sent: u64,
     answered: u64,
-    /// Times at which the unanswered bytes were sent, the oldest first.
+    /// Send times of the bytes that are awaiting an echo, oldest first.
     waiting: VecDeque<Instant>,
     longest: Duration,
-    /// Longest time without an answer since the last call of [`Connection::take_longest_lately`].
+    /// Longest wait for an echo since the last call to [`Connection::take_longest_lately`].
     longest_lately: Duration,
     segments: VecDeque<Instant>,
     info: Info,
@@ -122,7 +123,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Begins to connect, in the namespace of the calling thread.
+    /// Starts connecting in the calling thread's namespace.
     pub(super) fn begin(client: IpAddr, server: SocketAddr, now: Instant) -> io::Result<Self> {
         let socket = socket::begin(client, server)?;
         let client = socket.local_addr()?;
@@ -133,7 +134,7 @@ impl Connection {
             host: None,
             sent: 0,
             answered: 0,
-            // The first wait is for the connection itself.
+            // The first entry times the connection setup.
             waiting: VecDeque::from([now]),
             longest: Duration::ZERO,
             longest_lately: Duration::ZERO,
@@ -163,7 +164,7 @@ impl Connection {
         self.stage == Stage::Ended
     }
 
-    /// Whether the connection is still being opened.
+    /// Returns whether the connection is still being established.
     pub(super) fn is_opening(&self) -> bool {
         matches!(self.stage, Stage::Connecting | Stage::Greeting)
     }
@@ -242,7 +243,7 @@ impl Connection {
         self.waiting.front().map_or(Duration::ZERO, |sent| now.saturating_duration_since(*sent))
     }
 
-    /// Checks whether the kernel has sent segments, if a byte has been waiting for a while.
+    /// Records whether the kernel has sent more segments, once a byte has been waiting for a while.
     pub(super) fn watch(&mut self, now: Instant) {
         if self.stage == Stage::Ended || self.waits(now) < WATCH_AFTER {
             return;
@@ -261,7 +262,7 @@ impl Connection {
         self.segments.push_back(at);
     }
 
-    /// Ends the client's side: the server then answers the remaining bytes and ends its own side.
+    /// Shuts down the client's sending side. The server then echoes the remaining bytes and closes its own side.
     pub(super) fn close(&mut self, now: Instant) {
         let Some(socket) = &self.socket else { return };
         if self.stage == Stage::Living {
@@ -297,7 +298,7 @@ impl Connection {
         self.waiting.clear();
     }
 
-    /// Longest time without an answer since the last call, including the byte that still waits.
+    /// Returns the longest wait for an echo since the last call, including any wait that is still in progress.
     pub(super) fn take_longest_lately(&mut self, now: Instant) -> Duration {
         std::mem::take(&mut self.longest_lately).max(self.waits(now))
     }
@@ -318,9 +319,9 @@ impl Connection {
     }
 }
 
-/// The n-th byte of a connection.
+/// Returns the value of the `n`th byte sent on a connection.
 fn number(n: u64) -> u8 {
-    // The truncation to the low byte is intended.
+    // Truncating to the low byte is intentional.
     n as u8
 }
 
@@ -329,7 +330,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reset_counts_from_the_first_segment_after_healing() {
+    fn reset_delay_starts_at_first_segment_after_failover() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let ended = Ended {

@@ -1,4 +1,4 @@
-//! Many connections that last: one thread keeps them all.
+//! A pool of long-lived connections, all driven by one thread.
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
@@ -21,34 +21,35 @@ use crate::numbered::{BEFORE_AGENTS, be_urgent};
 use crate::topology::{addr, client_v4, client_v6};
 use crate::wait::poll_until;
 
-/// Time between two turns of the thread, which sends and receives. A gap is measured to within this.
+/// Interval between iterations of the send and receive loop. This is the resolution of the gap measurement.
 const STEP: Duration = Duration::from_millis(1);
-/// Span of missed bytes that a delayed thread still sends; the rest is left out.
+/// How far a delayed thread catches up. Bytes that are more overdue than this are skipped.
 const CATCH_UP: Duration = Duration::from_millis(20);
-/// Time between two checks for new segments.
+/// Interval between checks for newly sent segments.
 const WATCH: Duration = Duration::from_millis(20);
-/// Limit on connections that are being opened at a time: fewer than any queue on their way holds.
+/// Maximum number of concurrent connection attempts. It is smaller than any queue on the path.
 const CONNECTING: usize = 50;
-/// Time limit for opening or closing all connections. A SYN that was lost four times is sent again within it.
+/// Timeout for opening or closing all connections. It is long enough to retransmit a SYN that was lost four times.
 const OPEN: Duration = Duration::from_secs(60);
 
-/// Number of connections, and the traffic on each.
+/// The number of connections and the traffic on each.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// Connections; every second one is IPv6.
+    /// Number of connections. Every other one uses IPv6.
     pub connections: usize,
-    /// Whether all connections are IPv4 instead.
+    /// Whether to use IPv4 for all connections instead.
     pub only_v4: bool,
-    /// Client addresses of each family, over which the connections are spread; 1,022 at most.
+    /// Number of client addresses per family to spread the connections over. The maximum is 1,022.
     pub addresses: u16,
-    /// Time between two bytes on a connection.
+    /// Interval between bytes sent on each connection.
     pub every: Duration,
-    /// Time without an answer after which a connection counts as stalled.
+    /// A connection counts as stalled if it gets no echo for this long.
     pub patience: Duration,
 }
 
 impl Load {
-    /// 2,000 connections from 500 addresses of each family, a byte each way every 100 ms, stalled after 5 s.
+    /// The default load: 2,000 connections from 500 addresses per family, one byte in each direction every 100 ms, and
+    /// a stall timeout of 5 s.
     pub const USUAL: Self = Self {
         connections: 2000,
         only_v4: false,
@@ -57,14 +58,14 @@ impl Load {
         patience: Duration::from_secs(5),
     };
 
-    /// The usual load with this number of connections.
+    /// Returns the default load with the given number of connections.
     #[must_use]
     pub fn of(connections: usize) -> Self {
         Self { connections, ..Self::USUAL }
     }
 }
 
-/// Connections from the clients' namespace to the shared addresses. Dropping it breaks them all.
+/// A pool of connections from the clients' namespace to the VIPs. Dropping it aborts all of them.
 #[derive(Debug)]
 pub struct Crowd {
     shared: Arc<Mutex<State>>,
@@ -74,34 +75,34 @@ pub struct Crowd {
 
 #[derive(Debug, Default)]
 struct State {
-    /// One connection in each slot; the slot's number determines the family and the address.
+    /// One connection per slot. The slot's index determines the address family and the client address.
     connections: Vec<Connection>,
-    /// Slots without a connection.
+    /// Slots that need a new connection.
     missing: Vec<usize>,
-    /// Final states of connections whose slots were filled again.
+    /// Final states of connections whose slots have been reused.
     gone: Vec<Seen>,
     closing: bool,
     stop: bool,
-    /// Error with which the thread gave up.
+    /// The error that terminated the thread, if any.
     failed: Option<String>,
 }
 
 impl Crowd {
-    /// Opens `count` connections with the load of [`Load::of`]. Every host needs its [`super::EchoServer`].
+    /// Opens `count` connections with the load from [`Load::of`]. Every host must be running an [`super::EchoServer`].
     ///
     /// # Errors
-    /// When not all are connected and answered within a minute.
+    /// Returns an error unless all connections are established and answered within a minute.
     pub fn open(lab: &Lab, count: usize) -> Result<Self> {
         Self::open_with(lab.clients(), Load::of(count))
     }
 
-    /// As [`Self::open`], with another load.
+    /// Like [`Self::open`], but with a custom load.
     ///
     /// # Errors
-    /// As [`Self::open`].
+    /// See [`Self::open`].
     pub fn open_with(clients: &Netns, load: Load) -> Result<Self> {
         ensure!(load.connections > 0 && load.addresses > 0, "a crowd of nobody");
-        // Clients and servers are in this process, and some are replaced.
+        // Both the client and the server sockets are in this process, and some connections get replaced.
         make_room(3 * load.connections)?;
         let state = State { missing: (0..load.connections).rev().collect(), ..State::default() };
         let shared = Arc::new(Mutex::new(state));
@@ -119,7 +120,7 @@ impl Crowd {
         Ok(crowd)
     }
 
-    /// Waits until no connection is being opened.
+    /// Waits until all connection attempts have completed.
     fn wait_open(&self) -> Result<()> {
         let opened = poll_until(OPEN, || {
             let state = self.shared.lock();
@@ -137,7 +138,7 @@ impl Crowd {
         }
     }
 
-    /// States of all connections, including ended ones.
+    /// Returns the state of every connection, including terminated ones.
     #[must_use]
     pub fn connections(&self) -> Vec<Seen> {
         let state = self.shared.lock();
@@ -146,13 +147,13 @@ impl Crowd {
         state.gone.iter().cloned().chain(present).collect()
     }
 
-    /// Counts of all connections by their state.
+    /// Returns the number of connections in each state.
     #[must_use]
     pub fn report(&self) -> Report {
         Report::of(&self.connections(), self.patience)
     }
 
-    /// Longest time without an answer on any living connection since the last call.
+    /// Returns the longest wait for an echo on any open connection since the last call.
     #[must_use]
     pub fn take_longest_gap(&self) -> Duration {
         let mut state = self.shared.lock();
@@ -161,14 +162,13 @@ impl Crowd {
         gaps.max().unwrap_or_default()
     }
 
-    /// Waits until the oldest byte of every living connection has waited for less than the patience, and fails if a connection is
-    /// broken by then.
+    /// Waits until no open connection is stalled, and then checks that none is broken.
     ///
     /// # Errors
-    /// When a connection is broken, or stands still for `limit`.
+    /// Returns an error if a connection is broken or is still stalled after `limit`.
     pub fn wait_unbroken(&self, when: &str, limit: Duration) -> Result<()> {
         self.ensure_kept()?;
-        // A broken connection stays broken; one that waits may recover.
+        // A broken connection stays broken, but a stalled one may recover.
         let waits = poll_until(limit, || {
             let seen = self.connections();
             Ok(seen.iter().all(|one| one.ended.is_some() || one.waits < self.patience))
@@ -177,11 +177,11 @@ impl Crowd {
         waits.map(drop).with_context(|| when.to_owned())
     }
 
-    /// Ends the connections to this host in order, and opens as many new ones, to any host; returns their number. The ended ones
-    /// stay in the reports as closed.
+    /// Gracefully closes the connections to the given host and opens the same number of new ones, which may go to any
+    /// host. Returns that number. The old connections still appear in reports as closed.
     ///
     /// # Errors
-    /// When a connection does not end in order, or another cannot be opened.
+    /// Returns an error if a connection does not close gracefully or a new one cannot be opened.
     pub fn renew(&self, host: u8) -> Result<usize> {
         let mut leaving = Vec::new();
         let now = Instant::now();
@@ -198,7 +198,7 @@ impl Crowd {
         ended.with_context(|| format!("connections on h{host} do not end: {}", self.report()))?;
         self.shared.lock().missing.extend(&leaving);
         self.wait_open()?;
-        // Other connections may have been broken before; their report shows it.
+        // Check only the reopened connections. Others may have broken earlier, which the report shows.
         let state = self.shared.lock();
         let failed = leaving.iter().filter(|slot| state.connections[**slot].has_ended()).count();
         drop(state);
@@ -206,13 +206,13 @@ impl Crowd {
         Ok(leaving.len())
     }
 
-    /// Ends all connections in order and returns the report.
+    /// Gracefully closes all connections and returns the report.
     ///
     /// # Errors
-    /// When the thread had to give up.
+    /// Returns an error if the background thread failed.
     pub fn close(mut self) -> Result<Report> {
         self.shared.lock().closing = true;
-        // The report counts a connection that does not end as living.
+        // A connection that does not close in time is reported as alive.
         let _ = poll_until(self.patience, || {
             let state = self.shared.lock();
             Ok(state.failed.is_some() || state.connections.iter().all(Connection::has_ended))
@@ -226,7 +226,7 @@ impl Crowd {
     fn stop(&mut self) {
         self.shared.lock().stop = true;
         if let Some(thread) = self.thread.take() {
-            // A thread that panicked has poisoned the state, and printed its message on standard error.
+            // If the thread panicked, it has poisoned the state and already printed its message to standard error.
             let _ = thread.join();
         }
     }
@@ -243,14 +243,14 @@ impl Drop for Crowd {
     }
 }
 
-/// Main loop of the thread: it sends the bytes that are due, sleeps, and reads the answers.
+/// The thread's main loop, which sends the bytes that are due, sleeps, and reads the echoes.
 fn keep(netns: &Netns, load: Load, shared: &Mutex<State>) -> Result<()> {
     netns.enter()?;
     be_urgent(BEFORE_AGENTS);
     let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
     let (v4, v6) = (client_v4(load.addresses), client_v6(load.addresses.min(1022)));
     let mut events = vec![EpollEvent::empty(); 1024];
-    // The turns of the connections are spread evenly over `every`.
+    // Spread the connections' sends evenly over `every`.
     let pause = load.every / u32::try_from(load.connections)?;
     let (mut due, mut turn, mut watched) = (Instant::now(), 0, Instant::now());
     loop {
@@ -328,7 +328,7 @@ fn begin_more(state: &mut State, epoll: &Epoll, v4: &[IpAddr], v6: Option<&[IpAd
                 let former = std::mem::replace(place, one);
                 state.gone.push(former.seen(now));
             }
-            // Slots are filled in order the first time.
+            // Initially, the slots are filled in order.
             None => state.connections.push(one),
         }
     }

@@ -1,4 +1,4 @@
-//! The server of one host: it sends the host's number as a greeting of one byte, and then returns every byte.
+//! The echo server on each host. It sends the host's number as a one-byte greeting, and then echoes every byte.
 
 use std::collections::HashMap;
 use std::io::{ErrorKind, Read, Write};
@@ -17,12 +17,13 @@ use crate::netns::Netns;
 use crate::numbered::{BEFORE_AGENTS, be_urgent};
 use crate::server::open;
 
-/// Idle time after which the thread checks whether it is to end, in milliseconds.
+/// Poll timeout in milliseconds, after which the thread checks whether it should exit.
 const LOOK_MS: u8 = 50;
-/// Length of the listen queue: all connections of a crowd may come at once.
+/// Length of the listen queue. It is large because all connections of a pool may arrive at once.
 const BACKLOG: i32 = 4096;
 
-/// A running server: one thread for any number of connections. Dropping the handle ends it and them soon.
+/// A running echo server, which handles any number of connections on one thread. The server and its connections shut
+/// down shortly after this handle is dropped.
 #[derive(Debug)]
 pub struct EchoServer {
     shared: Arc<Shared>,
@@ -32,15 +33,15 @@ pub struct EchoServer {
 struct Shared {
     stop: AtomicBool,
     open: AtomicUsize,
-    /// Request to the thread: 0 none, 1 end all connections in order, 2 with a reset.
+    /// Pending request for the thread: 0 for none, 1 to close all connections gracefully, or 2 to reset them.
     cut: AtomicU8,
 }
 
 impl EchoServer {
-    /// Listens on the shared addresses in the namespace of host `number`, even before the host has them.
+    /// Listens on the VIPs in the namespace of host `number`, even if they are not assigned yet.
     ///
     /// # Errors
-    /// When a socket cannot be opened.
+    /// Returns an error if a socket cannot be opened.
     pub fn start(netns: &Netns, number: u8, vips: &[IpAddr]) -> Result<Self> {
         let mut listeners = Vec::new();
         for vip in vips {
@@ -68,13 +69,14 @@ impl EchoServer {
         Ok(Self { shared })
     }
 
-    /// Number of open connections.
+    /// Returns the number of open connections.
     #[must_use]
     pub fn open(&self) -> usize {
         self.shared.open.load(Ordering::Relaxed)
     }
 
-    /// Ends all connections soon, in order or with a reset, like a faulty server: to test whether a crowd notices.
+    /// Asynchronously closes or resets all connections, as a faulty server would. This is used to test that the clients
+    /// notice.
     pub fn cut(&self, reset: bool) {
         self.shared.cut.store(1 + u8::from(reset), Ordering::Relaxed);
     }
@@ -90,16 +92,16 @@ struct Serving {
     number: u8,
     epoll: Epoll,
     listeners: Vec<TcpListener>,
-    /// Connections by their file descriptors, by which epoll reports them too.
+    /// Open connections, keyed by file descriptor, which is also their epoll token.
     connections: HashMap<u64, TcpStream>,
-    /// Connections that the server has ended in order, until their clients have closed as well: a socket that is closed earlier
-    /// sends a reset for every byte that comes too late.
+    /// Connections that the server has shut down gracefully. They are kept until the client closes too, because a fully
+    /// closed socket would respond to any late byte with a reset.
     ended: HashMap<u64, TcpStream>,
     shared: Arc<Shared>,
 }
 
 fn name_of(socket: &impl AsRawFd) -> u64 {
-    // Open descriptors are not negative.
+    // The descriptor of an open socket is never negative.
     u64::from(socket.as_raw_fd().cast_unsigned())
 }
 
@@ -112,7 +114,7 @@ impl Serving {
         be_urgent(BEFORE_AGENTS);
         let mut events = vec![EpollEvent::empty(); 512];
         while !self.shared.stop.load(Ordering::Relaxed) {
-            // After a signal's interruption there is simply no event.
+            // Treat an interruption by a signal as an empty list of events.
             let count = self.epoll.wait(&mut events, LOOK_MS).unwrap_or(0);
             for event in &events[..count] {
                 let name = event.data();
@@ -127,7 +129,7 @@ impl Serving {
     }
 
     fn accept(&mut self, listener: usize) {
-        // Until no connection is left; if one broke before it was accepted, its client reports that.
+        // Accept until the queue is empty. If a connection broke before it was accepted, its client reports that.
         while let Ok((stream, _)) = self.listeners[listener].accept() {
             // If one of these fails, the connection is closed, and its client reports that.
             let ready = stream.set_nonblocking(true).is_ok()
@@ -151,7 +153,8 @@ impl Serving {
         let Some(mut stream) = self.connections.get(&name) else { return };
         let lives = match stream.read(&mut buffer) {
             Ok(0) => false,
-            // There are never more bytes under way than the smallest send buffer holds, so a short write is a broken connection.
+            // The bytes in flight always fit into the smallest send buffer, so a short write means that the connection
+            // is broken.
             Ok(count) => matches!(stream.write(&buffer[..count]), Ok(written) if written == count),
             Err(error) => error.kind() == ErrorKind::WouldBlock,
         };
@@ -166,7 +169,7 @@ impl Serving {
             return;
         }
         for (name, stream) in self.connections.drain() {
-            // A socket that refuses either is broken already, and its client knows.
+            // If either call fails, the connection is already broken and its client knows that.
             if how == 2 {
                 // Closing with a linger time of zero sends a reset.
                 let _ = SockRef::from(&stream).set_linger(Some(std::time::Duration::ZERO));

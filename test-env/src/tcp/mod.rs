@@ -1,11 +1,12 @@
-//! Connections: their clients and servers, and the tests that break them.
+//! TCP clients and servers, and the test scenarios that try to break their connections.
 //!
-//! [`EchoServer`] runs on every host and sends the host's number as its first byte, so every connection shows its host. [`Crowd`]
-//! is a set of connections that last, with a byte each way all the time: it shows every move that breaks, delays or doubles a
-//! byte. [`Newcomers`] connect, ask once and end, a hundred a second: the retransmission count of the client's kernel shows every
-//! move that delays one.
+//! An [`EchoServer`] runs on every host and sends the host's number as its first byte, so every connection knows which
+//! host serves it. A [`Crowd`] is a pool of long-lived connections that continuously exchange single bytes, which
+//! detects any operation that breaks a connection or delays or duplicates a byte. [`Newcomers`] opens a hundred
+//! short-lived connections per second, each with a single request. The retransmission counter of the client's kernel
+//! reveals any operation that delays one of them.
 //!
-//! All of these run in threads of the test, in the namespaces of the lab, independent of the agents.
+//! All of these run as threads of the test process in the lab's namespaces, independently of the agents.
 
 mod connection;
 mod crowd;
@@ -21,5 +22,5 @@ pub use echo::EchoServer;
 pub use newcomers::{Arrivals, Failure, Newcomer, Newcomers, Phase};
 pub use report::Report;
 
-/// Port on the shared addresses.
+/// The port that the echo servers listen on at the VIPs.
 pub const PORT: u16 = 7008;

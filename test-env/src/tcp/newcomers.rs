@@ -1,5 +1,6 @@
-//! New connections at a steady rate, each from a random client: connect, ask, end. No client may have to wait for a
-//! retransmission, which its own kernel counts (TCP_INFO, tcpi_total_retrans).
+//! Opens short-lived connections at a steady rate. Each comes from a random client address, sends one request and
+//! closes. No client should ever need a retransmission, as counted by its own kernel (`tcpi_total_retrans` in
+//! `TCP_INFO`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,55 +24,55 @@ use crate::numbered::{BEFORE_AGENTS, be_urgent};
 use crate::topology::{addr, client_v4};
 use crate::wait::poll_until;
 
-/// Accuracy of the measured times.
+/// Resolution of the time measurements.
 const STEP: Duration = Duration::from_millis(1);
-/// Time limit for a newcomer to be through. The SYN is sent again after 1, 3, 7 and 15 s.
+/// Timeout for a connection to complete. The SYN is retransmitted after 1, 3, 7 and 15 s.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// The byte that a newcomer sends.
+/// The byte that each connection sends.
 const QUESTION: u8 = 0x5a;
-/// Limit on the failures that a report describes.
+/// Maximum number of failures that a report describes.
 const EXAMPLES: usize = 5;
 
-/// Phase of a newcomer's connection.
+/// A phase in the life of a short-lived connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
-    /// From the SYN to the connection.
+    /// From sending the SYN until the connection is established.
     Connect,
-    /// From the byte that it sends to the same byte back, after the host's number.
+    /// From sending the request byte until its echo arrives, following the host's number.
     Echo,
-    /// From the end of the client's side to that of the server's.
+    /// From the client closing its side until the server closes its own.
     End,
 }
 
-/// Failure of a newcomer.
+/// Describes why a connection failed.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// Phase in which it failed.
+    /// The phase in which the connection failed.
     pub phase: Phase,
     /// Description of the error.
     pub why: String,
 }
 
-/// One connection that was opened and ended.
+/// The result of one short-lived connection.
 #[derive(Clone, Debug)]
 pub struct Newcomer {
     /// The client's address and port.
     pub client: SocketAddr,
     /// Time at which the SYN was sent.
     pub at: Instant,
-    /// Number of the host that served it.
+    /// Number of the host that served the connection.
     pub host: Option<u8>,
     /// Duration of each completed phase, in the order of [`Phase`].
     pub took: Vec<Duration>,
-    /// Segments that the client's kernel sent again in each phase, in the order of [`Phase`]. A segment that was only answered
-    /// late counts too.
+    /// Number of segments that the client's kernel retransmitted in each phase, in the order of [`Phase`]. This
+    /// includes segments that were merely acknowledged late.
     pub retransmitted: [u32; 3],
     /// The failure, if there was one.
     pub failure: Option<Failure>,
 }
 
 impl Newcomer {
-    /// Whether any segment had to be sent again.
+    /// Returns whether any segment had to be retransmitted.
     #[must_use]
     pub fn waited(&self) -> bool {
         self.retransmitted != [0; 3]
@@ -105,42 +106,42 @@ impl fmt::Display for Newcomer {
     }
 }
 
-/// Newcomers that have ended or failed.
+/// Results of the short-lived connections that have completed or failed.
 #[derive(Clone, Debug, Default)]
 pub struct Arrivals(pub Vec<Newcomer>);
 
 impl Arrivals {
-    /// The newcomers that began between these moments.
+    /// Returns the connections that started between `from` and `to`.
     #[must_use]
     pub fn between(&self, from: Instant, to: Instant) -> Self {
         Self(self.0.iter().filter(|one| (from..=to).contains(&one.at)).cloned().collect())
     }
 
-    /// Number of newcomers that failed.
+    /// Returns the number of connections that failed.
     #[must_use]
     pub fn failed(&self) -> usize {
         self.0.iter().filter(|one| one.failure.is_some()).count()
     }
 
-    /// Number of newcomers that had to wait for a retransmission in this phase.
+    /// Returns the number of connections that needed a retransmission in the given phase.
     #[must_use]
     pub fn retransmitted(&self, phase: Phase) -> usize {
         self.0.iter().filter(|one| one.retransmitted[phase as usize] > 0).count()
     }
 
-    /// Number of newcomers that had to wait for a retransmission in any phase.
+    /// Returns the number of connections that needed a retransmission in any phase.
     #[must_use]
     pub fn waited(&self) -> usize {
         self.0.iter().filter(|one| one.waited()).count()
     }
 
-    /// Longest duration of a phase.
+    /// Returns the longest time that any connection spent in the given phase.
     #[must_use]
     pub fn slowest(&self, phase: Phase) -> Duration {
         self.0.iter().filter_map(|one| one.took(phase)).max().unwrap_or_default()
     }
 
-    /// Number of newcomers that each host served, by the host's number.
+    /// Returns the number of connections that each host served, keyed by host number.
     #[must_use]
     pub fn by_host(&self) -> BTreeMap<u8, usize> {
         let mut by_host = BTreeMap::new();
@@ -150,19 +151,19 @@ impl Arrivals {
         by_host
     }
 
-    /// Fails when a newcomer has failed.
+    /// Checks that no connection failed.
     ///
     /// # Errors
-    /// With the counts and some examples.
+    /// Returns an error with the counts and a few examples.
     pub fn ensure_served(&self, when: &str) -> Result<()> {
         ensure!(self.failed() == 0, "{when}: new connections failed: {self}");
         Ok(())
     }
 
-    /// Fails when a newcomer has failed or had to wait for a retransmission.
+    /// Checks that no connection failed or needed a retransmission.
     ///
     /// # Errors
-    /// With the counts and some examples.
+    /// Returns an error with the counts and a few examples.
     pub fn ensure_at_once(&self, when: &str) -> Result<()> {
         self.ensure_served(when)?;
         ensure_on_time!(self.waited() == 0, "{when}: new connections needed retransmissions: {self}");
@@ -187,7 +188,7 @@ impl fmt::Display for Arrivals {
     }
 }
 
-/// A running source of newcomers. Dropping it ends it.
+/// A running generator of short-lived connections. It stops when dropped.
 #[derive(Debug)]
 pub struct Newcomers {
     shared: Arc<Mutex<State>>,
@@ -197,25 +198,25 @@ pub struct Newcomers {
 #[derive(Debug, Default)]
 struct State {
     done: Arrivals,
-    /// Time at which the oldest unfinished newcomer began.
+    /// Start time of the oldest unfinished connection.
     oldest: Option<Instant>,
-    /// Time up to which the two fields above are complete.
+    /// Time at which the two fields above were last updated.
     noted: Option<Instant>,
-    /// Whether no more newcomers are to be started.
+    /// Whether to stop opening new connections.
     last_call: bool,
     stop: bool,
     failed: Option<String>,
 }
 
 impl Newcomers {
-    /// Starts `per_second` new connections a second, half of them IPv6, from random addresses by this seed. Every host needs its
-    /// [`super::EchoServer`].
+    /// Starts opening `per_second` connections per second, half of them over IPv6, from random addresses derived from
+    /// `seed`. Every host must be running an [`super::EchoServer`].
     ///
     /// # Errors
-    /// When the thread cannot be started.
+    /// Returns an error if the thread cannot be started.
     pub fn start(clients: &Netns, per_second: u32, seed: u64) -> Result<Self> {
         ensure!(per_second > 0, "no newcomers at all");
-        // Enough sockets even if no host answers any more.
+        // Allow enough sockets for the case that no host responds at all.
         make_room(per_second as usize * PATIENCE.as_secs() as usize)?;
         let shared = Arc::new(Mutex::new(State::default()));
         let thread = thread::Builder::new().name("newcomers".to_owned()).spawn({
@@ -230,11 +231,11 @@ impl Newcomers {
         Ok(Self { shared, thread: Some(thread) })
     }
 
-    /// Waits until all newcomers that begin before this moment have ended or failed, which takes 20 s at most, and returns the
-    /// finished ones so far.
+    /// Waits until every connection started before `moment` has completed or failed, which takes at most 20 s. Returns
+    /// all connections that have finished so far.
     ///
     /// # Errors
-    /// When the thread had to give up.
+    /// Returns an error if the background thread failed.
     pub fn until(&self, moment: Instant) -> Result<Arrivals> {
         let through = poll_until(moment.saturating_duration_since(Instant::now()) + 3 * PATIENCE, || {
             let state = self.shared.lock();
@@ -249,10 +250,10 @@ impl Newcomers {
         }
     }
 
-    /// Starts no more newcomers, waits for the unfinished ones, and returns all.
+    /// Stops opening connections, waits for the unfinished ones, and returns all results.
     ///
     /// # Errors
-    /// When the thread had to give up.
+    /// Returns an error if the background thread failed.
     pub fn stop(self) -> Result<Arrivals> {
         self.shared.lock().last_call = true;
         self.until(Instant::now())
@@ -263,26 +264,26 @@ impl Drop for Newcomers {
     fn drop(&mut self) {
         self.shared.lock().stop = true;
         if let Some(thread) = self.thread.take() {
-            // A thread that panicked has printed its message on standard error.
+            // If the thread panicked, it has already printed its message to standard error.
             let _ = thread.join();
         }
     }
 }
 
-/// A newcomer that has not ended yet.
+/// A connection that has not finished yet.
 struct Pending {
     stream: TcpStream,
     phase: Phase,
-    /// Time at which the phase began.
+    /// Time at which the current phase started.
     since: Instant,
     /// Bytes received so far.
     answer: Vec<u8>,
-    /// Segments that were sent again before this phase.
+    /// Number of segments retransmitted before the current phase.
     earlier: u32,
     so_far: Newcomer,
 }
 
-/// State of the thread.
+/// State of the generator thread.
 struct Source {
     epoll: Epoll,
     dice: Dice,
@@ -309,7 +310,7 @@ impl Source {
                     return Ok(());
                 }
                 let now = Instant::now();
-                // The rate is kept, so a delayed thread makes up for all missed newcomers, one in each step.
+                // To maintain the rate, a delayed thread makes up for all missed connections, one per iteration.
                 if !state.last_call && due <= now {
                     source.begin()?;
                     due += every;
@@ -331,7 +332,7 @@ impl Source {
         let (client, vip): (IpAddr, IpAddr) = if self.next.is_multiple_of(2) {
             (*self.dice.pick(&self.v4).context("no clients")?, addr::VIP4.into())
         } else {
-            // Any address of the clients' network, whether it was used before or not.
+            // Pick any address in the clients' network, whether or not it has been used before.
             let prefix = u128::from(Ipv6Addr::new(0x2001, 0xdb8, 0x100, 0, 0, 0, 0, 0));
             (Ipv6Addr::from(prefix | u128::from(self.dice.next_u64())).into(), addr::VIP6.into())
         };
@@ -363,7 +364,7 @@ impl Source {
         if through {
             self.finish(name);
         } else if one.phase == Phase::Echo && one.answer.is_empty() {
-            // From now on the newcomer waits for bytes. If the kernel refuses, it fails at its time limit.
+            // Wait for the socket to become readable from now on. If this call fails, the connection will time out.
             let _ = self.epoll.modify(one.stream.as_fd(), &mut EpollEvent::new(EpollFlags::EPOLLIN, name));
         }
     }
@@ -386,7 +387,7 @@ impl Source {
 }
 
 impl Pending {
-    /// Handles an event; returns whether the newcomer has ended.
+    /// Handles an event, and returns whether the connection has finished.
     fn step(&mut self) -> io::Result<bool> {
         if self.phase == Phase::Connect {
             if let Some(error) = self.stream.take_error()? {

@@ -1,4 +1,4 @@
-//! The report of a crowd: its connections by their state.
+//! Summarises a pool of long-lived connections by state.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,38 +8,38 @@ use anyhow::{Result, ensure};
 
 use super::connection::{How, Seen};
 
-/// State of a crowd at one moment.
+/// A snapshot of a connection pool's state.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Connections that live, stalled ones among them.
+    /// Number of open connections, including stalled ones.
     pub alive: usize,
-    /// Living connections that have waited for an answer longer than the crowd's patience.
+    /// Number of open connections that have waited for an echo for longer than the stall timeout.
     pub stalled: usize,
-    /// Connections that the client ended in order.
+    /// Number of connections that the client closed gracefully.
     pub closed: usize,
-    /// Connections that the other side reset.
+    /// Number of connections that the peer reset.
     pub reset: usize,
-    /// Connections that the other side ended.
+    /// Number of connections that the peer closed.
     pub eof: usize,
-    /// Connections on which a byte was lost, doubled or changed.
+    /// Number of connections on which a byte was lost, duplicated or corrupted.
     pub garbled: usize,
-    /// Connections that ended by another error, those that were never connected among them.
+    /// Number of connections that failed with any other error, including those that were never established.
     pub error: usize,
-    /// Longest time without an answer to a byte on any connection.
+    /// Longest wait for an echo on any connection.
     pub longest_gap: Duration,
-    /// Living connections by the number of their host.
+    /// Number of open connections, keyed by host number.
     pub by_host: BTreeMap<u8, usize>,
-    /// Bytes that were sent.
+    /// Number of bytes sent.
     pub sent: u64,
-    /// Bytes that came back.
+    /// Number of bytes echoed.
     pub answered: u64,
-    /// Segments that the clients' kernel sent again.
+    /// Number of segments that the clients' kernel retransmitted.
     pub retransmitted: u64,
     /// Descriptions of the first few broken connections.
     pub broken: Vec<String>,
 }
 
-/// Limit on broken connections that a report describes.
+/// Maximum number of broken connections that a report describes.
 const EXAMPLES: usize = 5;
 
 impl Report {
@@ -72,16 +72,16 @@ impl Report {
         }
     }
 
-    /// Connections that ended otherwise than in order.
+    /// Returns the number of connections that terminated abnormally.
     #[must_use]
     pub fn lost(&self) -> usize {
         self.reset + self.eof + self.garbled + self.error
     }
 
-    /// Fails when a connection was broken or stands still.
+    /// Checks that no connection is broken or stalled.
     ///
     /// # Errors
-    /// With the report.
+    /// Returns an error that includes the report.
     pub fn ensure_unbroken(&self, when: &str) -> Result<()> {
         ensure!(self.lost() == 0 && self.stalled == 0, "{when}: connections were broken: {self}");
         Ok(())

@@ -1,4 +1,4 @@
-//! Socket operations of clients other than reading and writing.
+//! Client socket operations other than reading and writing.
 
 use std::io;
 use std::mem::{MaybeUninit, size_of};
@@ -10,8 +10,8 @@ use nix::libc;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use socket2::{Domain, Socket, Type};
 
-/// Begins to connect from `client`, in the namespace of the calling thread. When the socket becomes writable, it has succeeded or
-/// failed.
+/// Starts a non-blocking connect from `client`, in the calling thread's namespace. The socket becomes writable once the
+/// attempt has succeeded or failed.
 pub(super) fn begin(client: IpAddr, server: SocketAddr) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(server), Type::STREAM.nonblocking().cloexec(), None)?;
     socket.set_tcp_nodelay(true)?;
@@ -22,21 +22,21 @@ pub(super) fn begin(client: IpAddr, server: SocketAddr) -> io::Result<TcpStream>
     }
 }
 
-/// Counters that the kernel keeps for a connection, also after its end.
+/// The kernel's counters for a connection, which remain readable after it has terminated.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Info {
-    /// Segments sent again, from the first SYN on.
+    /// Number of retransmitted segments, including SYNs.
     pub retransmitted: u32,
-    /// Segments sent, those sent again among them.
+    /// Number of segments sent, including retransmissions.
     pub segments_out: u32,
-    /// Milliseconds since a segment with data was sent.
+    /// Milliseconds since the last data segment was sent.
     pub last_data_sent_ms: u32,
 }
 
 pub(super) fn info(socket: &impl AsFd) -> io::Result<Info> {
     let mut info = MaybeUninit::<libc::tcp_info>::zeroed();
     let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
-    // SAFETY: the pointers are to a buffer of `length` bytes and to that length, and both live through the call.
+    // SAFETY: The pointers refer to a buffer of `length` bytes and to `length` itself, and both outlive the call.
     let result = unsafe {
         libc::getsockopt(
             socket.as_fd().as_raw_fd(),
@@ -49,7 +49,7 @@ pub(super) fn info(socket: &impl AsFd) -> io::Result<Info> {
     if result != 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: all bytes are initialised, by zero or by the kernel, and every field is a plain integer.
+    // SAFETY: Every byte has been either zeroed or written by the kernel, and every field is a plain integer.
     let info = unsafe { info.assume_init() };
     Ok(Info {
         retransmitted: info.tcpi_total_retrans,
@@ -58,9 +58,9 @@ pub(super) fn info(socket: &impl AsFd) -> io::Result<Info> {
     })
 }
 
-/// Raises the limit on open files for this many more sockets.
+/// Raises the open file limit to allow for the given number of additional sockets.
 pub(super) fn make_room(sockets: usize) -> Result<()> {
-    // The process has other files too: nameserver logs, captures, the labs of tests beside this one.
+    // The process also has other files open, such as DNS server logs, captures and the labs of concurrent tests.
     let wanted = u64::try_from(sockets)? + 2048;
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     if soft < wanted {

@@ -1,4 +1,5 @@
-//! Trials: a whole cluster under connections and newcomers, and the effects of moves or a death.
+//! Scenarios that run a whole cluster under long-lived and new connections, and measure the effects of maintenance
+//! operations or a host failure.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -13,46 +14,46 @@ use crate::dns::{Counts, Dnsperf};
 use crate::lab::{Lab, Plan};
 use crate::moves::{Done, Kind, Move, Operator, Script};
 
-/// Time limit for a disturbed connection to recover, or it counts as broken. Generous: a connection whose segments were lost for
-/// a second waits as long again.
+/// Timeout for a disrupted connection to recover, after which it counts as broken. It is generous because a connection
+/// that has lost its segments for a second backs off for another second.
 const MEND: Duration = Duration::from_secs(30);
-/// Undisturbed time after each move: so its row includes connections that its end disturbed.
+/// Quiet period after each operation, so that its row includes connections that were disrupted at the very end of it.
 const CALM: Duration = Duration::from_millis(300);
-/// Time limit for the reset of a dead host's connection.
+/// Time within which a connection to a failed host must be reset.
 const TOLD: Duration = Duration::from_secs(1);
 
-/// Traffic during a trial.
+/// The traffic to generate during a scenario.
 #[derive(Clone, Copy, Debug)]
 pub struct Traffic {
-    /// Connections that last.
+    /// The long-lived connections.
     pub load: Load,
-    /// New connections a second.
+    /// Number of new connections per second.
     pub newcomers: u32,
-    /// Seed of the newcomers' addresses.
+    /// Seed for the client addresses of the new connections.
     pub seed: u64,
 }
 
-/// Effects of one move.
+/// The effects of one operation on TCP connections.
 #[derive(Clone, Debug)]
 pub struct Row {
-    /// The move.
+    /// The operation that was run.
     pub done: Done,
-    /// Connections that it broke.
+    /// Number of connections that the operation broke.
     pub broken: usize,
-    /// The longest time that any connection was without an answer.
+    /// Longest wait for an echo on any connection.
     pub longest_gap: Duration,
-    /// Connections that began meanwhile.
+    /// The connections that were opened during the operation.
     pub newcomers: Arrivals,
-    /// The crowd after the move.
+    /// State of the long-lived connections after the operation.
     pub report: Report,
 }
 
 impl Row {
-    /// Fails when a connection was broken, a newcomer turned away, or, if the move was planned, a newcomer had to
-    /// wait for a retransmission.
+    /// Checks that no connection was broken and no new connection failed. For a planned operation, it also checks that
+    /// no new connection needed a retransmission.
     ///
     /// # Errors
-    /// With the connections that were disturbed.
+    /// Returns an error that describes the affected connections.
     pub fn ensure_unnoticed(&self) -> Result<()> {
         let when = self.done.what.to_string();
         ensure!(self.broken == 0, "{when}: {} connections were broken: {}", self.broken, self.report);
@@ -80,14 +81,15 @@ impl fmt::Display for Row {
     }
 }
 
-/// The heads of the columns of a [`Row`].
+/// Column headers for a table of [`Row`] values.
 pub const HEADS: &str =
     "operation                        took ms broken  gap ms    new failed resent  connect    echo";
 
-/// Makes the moves of a script in a new cluster by this plan under this traffic, and calls `look` with the effects of each.
+/// Builds a cluster from `plan` and runs the script's operations on it under the given traffic. Calls `look` with the
+/// effects of each operation.
 ///
 /// # Errors
-/// When a move cannot be made, or `look` fails; the state of every host is then printed.
+/// Returns an error if an operation or `look` fails. The state of every host is then printed.
 pub fn moves(
     plan: &Plan,
     script: &Script,
@@ -100,12 +102,12 @@ pub fn moves(
     let mut broken = 0;
     for what in &script.moves {
         let from = Instant::now();
-        // Discards the gaps from before the move.
+        // Discard the gaps from before the operation.
         let _ = crowd.take_longest_gap();
         let done = operator.make(*what, Some(&crowd))?;
         sleep(CALM);
         let to = Instant::now();
-        // A connection that waits recovers within this time, or counts as broken.
+        // A stalled connection must recover within this time, or it counts as broken.
         let _ = crowd.wait_unbroken("after a move", MEND);
         let report = crowd.report();
         let newcomers = newcomers.until(to)?.between(from, to);
@@ -123,7 +125,7 @@ pub fn moves(
     Ok(report)
 }
 
-/// Starts the servers and the agents of a lab, then this traffic, and lets it run for a moment.
+/// Starts the servers and agents of a lab, then starts the traffic and lets it run briefly.
 fn under_way(lab: &Lab, traffic: Traffic) -> Result<(Crowd, Newcomers)> {
     lab.start_echoes()?;
     lab.start_agents()?;
@@ -135,44 +137,45 @@ fn under_way(lab: &Lab, traffic: Traffic) -> Result<(Crowd, Newcomers)> {
     Ok((crowd, newcomers))
 }
 
-/// Opens some connections in advance: machines that have not met yet hold back or lose the first packets between them, and that
-/// is not the effect of a move.
+/// Opens a few connections as a warm-up. The first packets between two machines are delayed or lost until they have
+/// resolved each other's addresses, and that must not be attributed to an operation.
 fn acquaint(lab: &Lab) -> Result<()> {
     let crowd = Crowd::open_with(lab.clients(), Load { addresses: 100, ..Load::of(200) })?;
     sleep(CALM);
     crowd.close().map(drop)
 }
 
-/// Effects of the death of a host.
+/// The effects of a host failure on TCP connections.
 #[derive(Clone, Debug)]
 pub struct Death {
-    /// Connections that the host had.
+    /// Number of connections that the failed host had.
     pub had: usize,
-    /// Connections among them whose clients also had one to another host then: the new owner cannot know by itself what to do
-    /// with them.
+    /// How many of those came from clients that also had a connection to another host. For these, the new owner cannot
+    /// decide on its own what to do.
     pub entangled: usize,
-    /// Connections of the dead host whose clients got a reset.
+    /// Number of the failed host's connections whose clients received a reset.
     pub reset: usize,
-    /// Time from the death until the other hosts had divided its share.
+    /// Time from the failure until the other hosts had taken over its slices.
     pub healed_after: Duration,
-    /// The longest time from the first segment that was sent after healing until the reset.
+    /// Longest time from the first segment sent after the failover until the reset.
     pub slowest_told: Duration,
-    /// Clients that waited longer than a second for that: a segment of theirs came while slices still moved.
+    /// Number of clients that waited more than a second for that reset, because one of their segments arrived while
+    /// slices were still moving.
     pub told_late: usize,
-    /// Longest time from the death until the reset: TCP sends again at growing intervals.
+    /// Longest time from the failure until the reset. This includes TCP's retransmission backoff.
     pub slowest_reset: Duration,
-    /// Connections of other hosts that were broken.
+    /// Number of broken connections on other hosts.
     pub others_broken: usize,
-    /// Connections that began after the healing.
+    /// The connections that were opened after the failover.
     pub newcomers: Arrivals,
 }
 
 impl Death {
-    /// Fails when a client of the dead host got no reset, more of them than allowed got it late, or another connection was
-    /// broken.
+    /// Checks that every client of the failed host received a reset, that at most `late` of them received it late, and
+    /// that no other connection was broken.
     ///
     /// # Errors
-    /// With the figures.
+    /// Returns an error that includes the measurements.
     pub fn ensure_told(&self, late: usize) -> Result<()> {
         ensure!(self.had > 0, "the host had no connections: {self}");
         ensure!(self.others_broken == 0, "connections of other hosts were broken: {self}");
@@ -201,12 +204,13 @@ impl fmt::Display for Death {
     }
 }
 
-/// Cuts the power of the second host in a cluster by this plan, under this traffic. These moves are made before, and after each
-/// the same clients open as many connections once more. In the end all other agents are started anew.
+/// Builds a cluster from `plan` and cuts the power of its second host under the given traffic. The operations in
+/// `before` run first, and after each of them the same clients open another set of connections. At the end, all other
+/// agents are restarted.
 ///
 /// # Errors
-/// When a move cannot be made, the other hosts do not divide the dead host's share, or its connections do not end within half a
-/// minute.
+/// Returns an error if an operation fails, the other hosts do not take over the failed host's slices, or its
+/// connections do not terminate within 30 seconds.
 pub fn death(plan: &Plan, before: &[Move], traffic: Traffic) -> Result<Death> {
     const VICTIM: u8 = 2;
     let lab = Lab::build(plan)?;
@@ -228,13 +232,13 @@ pub fn death(plan: &Plan, before: &[Move], traffic: Traffic) -> Result<Death> {
     lab.wait_until("every client of the failed host has got a reset", MEND, || {
         Ok(of_victim().all(|one| one.ended.is_some()))
     })?;
-    // A restarted agent no longer has what it learned about other hosts' connections.
+    // Restarting an agent discards what it has learned about other hosts' connections.
     for host in lab.hosts().iter().filter(|host| host.agent_is_living()) {
         let ended = host.onemac(&["restart"])?;
         ensure!(ended.code == 0, "{} cannot be restarted: {}", host.name(), ended.stderr);
         lab.wait_settled()?;
     }
-    // By now, connections of other hosts show whether they were disturbed.
+    // After this delay, any disruption to the other hosts' connections will have become visible.
     sleep(CALM);
     for crowd in &crowds {
         let _ = crowd.wait_unbroken("after the failover", MEND);
@@ -259,28 +263,29 @@ pub fn death(plan: &Plan, before: &[Move], traffic: Traffic) -> Result<Death> {
     })
 }
 
-/// Effects of one move on queries.
+/// The effects of one operation on DNS queries.
 #[derive(Clone, Copy, Debug)]
 pub struct Queries {
-    /// The move.
+    /// The operation that was run.
     pub done: Done,
-    /// Counts of dnsperf from before the move until after it.
+    /// dnsperf's statistics, from just before the operation until just after it.
     pub counts: Counts,
 }
 
 impl Queries {
-    /// Whether this move may not lose a single query.
+    /// Returns whether the operation must not lose any queries.
     #[must_use]
     pub fn must_be_lossless(&self) -> bool {
         matches!(self.done.what.kind(), Kind::Drain | Kind::Resume | Kind::Weight | Kind::Reload)
     }
 }
 
-/// Makes the moves of a script in a new cluster by this plan under this rate of queries, and calls `look` with the effects of
-/// each. Before them, `calm` gets the counts of the same rate without a move.
+/// Builds a cluster from `plan` and runs the script's operations on it under the given query rate. Calls `look` with
+/// the effects of each operation. Before that, `calm` receives baseline statistics for the same rate without any
+/// operation.
 ///
 /// # Errors
-/// When a move cannot be made, or a look fails; the state of every host is then printed.
+/// Returns an error if an operation or a callback fails. The state of every host is then printed.
 pub fn queries(
     plan: &Plan,
     script: &Script,
@@ -293,7 +298,7 @@ pub fn queries(
     lab.start_nameservers()?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    // First packets between machines get lost: see acquaint.
+    // Warm up first, because the first packets between machines get lost. See `acquaint`.
     Dnsperf::start(&lab, per_second / 10)?.stop()?;
     let undisturbed = Dnsperf::start(&lab, per_second)?;
     sleep(CALM);
