@@ -1,4 +1,4 @@
-//! Connections in conntrack, read from the running kernel. Needs root.
+//! Tests reading conntrack entries from the running kernel. Requires root.
 
 use std::{
     io::Read,
@@ -19,19 +19,19 @@ const VIPS: &[IpAddr] = &[IpAddr::V4(VIP4), IpAddr::V6(VIP6)];
 
 #[test]
 #[ignore = "needs root"]
-fn connections_are_seen_with_state_and_age() {
+fn lists_connections_with_state_and_age() {
     let lab = Lab::new(true);
     assert_eq!(known(&lab.a, VIPS), []);
     let clients = [client4(1), client6(1)];
     let streams = lab.client.run(move || {
         clients.map(|from| {
             let mut stream = connect(SocketAddr::new(from, 0)).unwrap();
-            // The host has sent its number: the handshake is over on both sides.
+            // Once the host has sent its number, the handshake is complete on both sides.
             stream.read_exact(&mut [0]).unwrap();
             stream
         })
     });
-    // A connection that is not to a shared address.
+    // A connection to an address that is not a VIP.
     let own: SocketAddr = "192.0.2.10:22".parse().unwrap();
     let listener = lab.a.netns.run(move || std::net::TcpListener::bind(own).unwrap());
     let other = lab.client.run(move || TcpStream::connect(own).unwrap());
@@ -50,17 +50,17 @@ fn connections_are_seen_with_state_and_age() {
     assert_eq!(of_v4, [client4(1)]);
     assert_eq!(known(&lab.b, VIPS), [], "they do not live on B");
 
-    // The client closes, then the server: the entries that are left are in TIME_WAIT.
+    // The client closes first and then the server, which leaves the entries in TIME_WAIT.
     streams.iter().for_each(|stream| stream.shutdown(Shutdown::Write).unwrap());
     wait_until(|| known(&lab.a, VIPS).iter().all(|c| !c.is_live()));
     assert_eq!(known(&lab.a, VIPS).len(), 2);
     drop((listener, other));
 }
 
-/// Thousands fill many messages.
+/// A dump of thousands of connections spans many netlink messages.
 #[test]
 #[ignore = "needs root"]
-fn many_connections_are_all_seen() {
+fn lists_thousands_of_connections() {
     in_namespace(|| {
         let command: String = (0..3000)
             .map(|n| {

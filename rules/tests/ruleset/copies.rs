@@ -1,17 +1,17 @@
-//! A packet that comes both directly and relayed is taken once, by its fingerprint. Needs root.
+//! Tests that a packet that arrives both directly and relayed is deduplicated by its fingerprint. Requires root.
 
 use crate::common::{fate::*, frame::*, *};
 use onemac_rules::SliceState;
 
-/// Of a packet that comes both ways one copy is taken, the first. Two equal packets that come the same way are two
-/// packets.
+/// Only the first copy of a packet that arrives by both paths is accepted. Identical packets that arrive by the same
+/// path are distinct packets.
 #[test]
 #[ignore = "needs root"]
-fn copies_are_taken_once() {
+fn duplicates_are_accepted_once() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Taking, true);
         host.remembers_for_long();
-        // The number of the packet and its checksum are the same in all of these.
+        // All of these have the same IP identification and checksum.
         let datagram4 = |payload: &[u8]| (ETH_IP, ip4(CLIENT4, VIP4, UDP, 0, &udp(5000, 53, payload)));
         let datagram6 = |payload: &[u8]| (ETH_IP6, ip6(CLIENT6, VIP6, UDP, &udp(5000, 53, payload)));
         let open4 = (ETH_IP, tcp4(CLIENT4, (6000, 80), SYN, &[]));
@@ -28,7 +28,7 @@ fn copies_are_taken_once() {
             assert_eq!(host.taken(&[&by_itself, &relayed, &by_itself, &relayed]), 2, "{packet:02x?}");
             forget();
         }
-        // Equal but for the last byte that is looked at.
+        // These pairs differ only in the last byte that the fingerprint covers.
         for (one, other) in [
             (datagram4(short), datagram4(&[1, 2, 3, 4, 5, 7])),
             (datagram6(short), datagram6(&[1, 2, 3, 4, 5, 7])),
@@ -48,17 +48,16 @@ fn copies_are_taken_once() {
     });
 }
 
-/// Pads a frame to the smallest one that Ethernet has, as network cards do.
+/// Pads a frame to the minimum Ethernet frame size, as NICs do.
 fn padded(mut frame: Vec<u8>, with: u8) -> Vec<u8> {
     frame.resize(frame.len().max(60), with);
     frame
 }
 
-/// Packets of every size and protocol. A network card may have padded the frame of one copy and not of the other: the
-/// padding is no part of the packet.
+/// A NIC may have padded one copy's frame but not the other's. The padding must not affect the fingerprint.
 #[test]
 #[ignore = "needs root"]
-fn copies_of_every_size_and_protocol_are_taken_once() {
+fn deduplicates_all_sizes_and_protocols() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Taking, true);
         host.remembers_for_long();
@@ -74,7 +73,7 @@ fn copies_of_every_size_and_protocol_are_taken_once() {
             packets.push((ETH_IP, icmp4(CLIENT4, 8, &vec![7; size])));
             packets.push((ETH_IP6, icmp6(CLIENT6, 128, &vec![7; size])));
         }
-        // GRE has headers of 4 bytes; 253 is for experiments (RFC 3692).
+        // GRE has a 4-byte header. Protocol 253 is reserved for experiments (RFC 3692).
         for (protocol, size) in [(47, 4), (47, 8), (50, 12), (50, 16), (253, 0), (253, 1), (253, 7)] {
             packets.push((ETH_IP, ip4(protocol, &vec![0; size])));
             packets.push((ETH_IP6, ip6(protocol, &vec![0; size])));
@@ -102,10 +101,11 @@ fn copies_of_every_size_and_protocol_are_taken_once() {
     });
 }
 
-/// Packets that were relayed before the slice is taken are remembered: they may still come directly.
+/// Packets that were relayed before the slice was taken over are remembered, because their direct copy may still
+/// arrive.
 #[test]
 #[ignore = "needs root"]
-fn copies_are_known_from_before_the_slice_was_taken() {
+fn deduplicates_packets_relayed_before_takeover() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Incoming, true);
         let packet = ip4(CLIENT4, VIP4, UDP, 0, &udp(5000, 53, &[7; 20]));
@@ -117,11 +117,11 @@ fn copies_are_known_from_before_the_slice_was_taken() {
     });
 }
 
-/// A client may send the same bytes again and again. A packet that came directly and was left to the former owner does
-/// not come again, so its relayed copy is no reason to drop the next one.
+/// A client may send identical packets repeatedly. If the direct copy was left to the previous owner, it will not
+/// arrive again, so the relayed copy must not cause the next packet to be dropped.
 #[test]
 #[ignore = "needs root"]
-fn the_next_packet_of_the_same_bytes_is_no_copy() {
+fn identical_next_packet_is_not_a_duplicate() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Incoming, true);
         host.remembers_for_long();
@@ -142,7 +142,7 @@ fn the_next_packet_of_the_same_bytes_is_no_copy() {
 
 #[test]
 #[ignore = "needs root"]
-fn with_no_room_for_more_copies_packets_are_taken() {
+fn accepts_packets_when_fingerprint_sets_are_full() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Taking, true);
         let full: Vec<String> = (1..=65_536).map(|n| format!("{n:#x} timeout 1h")).collect();

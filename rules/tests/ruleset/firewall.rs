@@ -1,4 +1,4 @@
-//! Other programs' firewalls are followed as the kernel follows them. Needs root.
+//! Tests that other firewalls are evaluated the same way as the kernel evaluates them. Requires root.
 
 use crate::common::{in_namespace, nft_load, run};
 use onemac_rules::{
@@ -33,7 +33,7 @@ fn dropped_by(chain: &str) -> Fate {
 
 #[test]
 #[ignore = "needs root"]
-fn nft_rules_are_followed() {
+fn evaluates_nft_rules() {
     in_namespace(|| {
         assert_eq!(fate(&packet(Protocol::Udp, 53)), Fate::Passes, "no firewall at all");
         nft_load(
@@ -93,7 +93,7 @@ fn nft_rules_are_followed() {
 
 #[test]
 #[ignore = "needs root"]
-fn iptables_rules_are_followed() {
+fn evaluates_iptables_rules() {
     in_namespace(|| {
         let file = std::env::temp_dir().join(format!("onemac-firewall-{}", std::process::id()));
         let text = "*filter\n:INPUT DROP [0:0]\n:ours - [0:0]\n\
@@ -130,7 +130,7 @@ fn iptables_rules_are_followed() {
 
 #[test]
 #[ignore = "needs root"]
-fn answers_are_followed_on_their_way_out() {
+fn evaluates_output_rules_for_replies() {
     in_namespace(|| {
         nft_load(
             "table inet filter {
@@ -155,7 +155,7 @@ fn answers_are_followed_on_their_way_out() {
 
 #[test]
 #[ignore = "needs root"]
-fn ports_that_lead_elsewhere_are_found() {
+fn detects_dnat_ports() {
     in_namespace(|| {
         nft_load(
             "table ip other {

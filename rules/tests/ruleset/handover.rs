@@ -1,6 +1,6 @@
-//! A whole hand-over of all slices from one host to another, step by step as docs/internals/handover.md tells it, with
-//! real servers and clients: no datagram is lost or answered twice, no connection breaks, no new one waits.
-//! Needs root.
+//! Tests a complete handover of all slices between two hosts, following the steps in docs/internals/handover.md with
+//! live servers and clients. No datagram may be lost or answered twice, no connection may break, and no new connection
+//! may be delayed. Requires root.
 
 use std::{
     collections::BTreeMap,
@@ -19,15 +19,15 @@ use crate::common::{frame::*, lab::*, *};
 use nix::libc;
 use onemac_rules::{MacAddr, SliceState};
 
-/// Time limit for any step, on the busiest machine.
+/// Timeout for any step, generous enough for a heavily loaded machine.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Time between two steps, for many packets.
+/// Delay between steps, long enough for many packets to be sent.
 const STEP: Duration = Duration::from_millis(150);
 
-/// The hosts that answered each number.
+/// The hosts that replied to each numbered datagram.
 type Answers = BTreeMap<u64, Vec<u8>>;
 
-/// Sends numbered datagrams from several addresses until told to stop, and waits for the answers.
+/// Sends numbered datagrams from several addresses until `stop` is set, then waits for the replies.
 fn datagrams(stop: &AtomicBool) -> Answers {
     let addresses = (0..4).flat_map(|n| [client4(n), client6(n)]);
     let sockets: Vec<UdpSocket> = addresses
@@ -59,7 +59,7 @@ fn datagrams(stop: &AtomicBool) -> Answers {
         hear(&mut answers);
         thread::sleep(Duration::from_millis(1));
     }
-    // Waits for the answers that are still on their way, and for any that should not come.
+    // Wait for replies that are still in flight, and for any unexpected duplicates.
     let patience = Instant::now() + PATIENCE;
     while answers.values().any(Vec::is_empty) && Instant::now() < patience {
         hear(&mut answers);
@@ -70,12 +70,12 @@ fn datagrams(stop: &AtomicBool) -> Answers {
     answers
 }
 
-/// Number of segments that the connection has sent again, SYNs among them.
+/// Returns the number of segments that the connection has retransmitted, including SYNs.
 fn sent_again(stream: &TcpStream) -> u32 {
-    // SAFETY: all its fields are numbers, and zero is one.
+    // SAFETY: all fields are integers, for which zero is a valid value.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
     let mut len = size_of_val(&info) as libc::socklen_t;
-    // SAFETY: the socket is open, and the buffer has the length that is given.
+    // SAFETY: the socket is open, and `len` is the size of the buffer.
     let result = unsafe {
         libc::getsockopt(
             stream.as_raw_fd(),
@@ -95,10 +95,10 @@ struct Connection {
 }
 
 impl Connection {
-    /// Opens a connection, and fails if the first SYN is not answered.
+    /// Opens a connection, and panics if the first SYN is not answered.
     fn open(from: IpAddr) -> Self {
         let this = Self::open_patiently(from);
-        // The answer to a SYN is the kernel's own doing: no busy machine delays it by a second.
+        // The kernel answers a SYN itself, so even a busy machine does not delay the reply by a second.
         assert_eq!(sent_again(&this.stream), 0, "{from}: the SYN was not answered");
         this
     }
@@ -112,7 +112,7 @@ impl Connection {
         Self { stream, host: host[0] }
     }
 
-    /// One byte each way.
+    /// Sends one byte and waits for the echo.
     fn ping(&mut self) {
         let mut byte = [42];
         self.stream.write_all(&byte).unwrap();
@@ -121,7 +121,7 @@ impl Connection {
     }
 }
 
-/// Opens connections one after the other until told to stop; returns the hosts that took them.
+/// Opens connections one after another until `stop` is set. Returns the hosts that accepted them.
 fn newcomers(stop: &AtomicBool) -> Vec<u8> {
     let mut hosts = Vec::new();
     let mut n = 0;
@@ -137,7 +137,7 @@ fn newcomers(stop: &AtomicBool) -> Vec<u8> {
     hosts
 }
 
-/// A thread that works in the client's namespace until the end of the test.
+/// A background thread that runs in the client's namespace until the end of the test.
 struct Crowd<T> {
     stop: Arc<AtomicBool>,
     thread: thread::JoinHandle<T>,
@@ -185,9 +185,9 @@ fn switch_learned_nothing_wrong(lab: &Lab) {
 
 #[test]
 #[ignore = "needs root"]
-fn nothing_is_lost_doubled_or_broken_in_a_handover() {
+fn handover_preserves_datagrams_and_connections() {
     let mut lab = Lab::new(true);
-    // These connections live on A, and stay there.
+    // These connections are opened to A and must stay there.
     let rounds = Arc::new(AtomicU32::new(0));
     let done = Arc::clone(&rounds);
     let living = Crowd::start(&lab, move |stop| {
@@ -225,7 +225,7 @@ fn nothing_is_lost_doubled_or_broken_in_a_handover() {
     switch_learned_nothing_wrong(&lab);
 }
 
-/// Moves all slices from A to B, a step at a time; `a` and `b` are the final states at the two hosts.
+/// Moves all slices from A to B one step at a time. `a` and `b` are the final states on the two hosts.
 fn hand_over(lab: &mut Lab, a: SliceState, b: SliceState) {
     let b_mac = lab.b.mac;
     lab.b.becomes(SliceState::Incoming);
@@ -242,7 +242,7 @@ fn hand_over(lab: &mut Lab, a: SliceState, b: SliceState) {
 
 #[test]
 #[ignore = "needs root"]
-fn without_connections_to_follow_nothing_is_lost_or_doubled_either() {
+fn untracked_handover_has_no_loss_or_duplicates() {
     let mut lab = Lab::new(false);
     let datagrams = Crowd::start(&lab, datagrams);
     thread::sleep(STEP);
@@ -256,10 +256,11 @@ fn without_connections_to_follow_nothing_is_lost_or_doubled_either() {
     }
 }
 
-/// An agent that takes over or has a new definition installs its rules: no instant without the rules that accept, or without the mask.
+/// An agent reinstalls its rules when it takes over or gets a new configuration. The accept rules and the source MAC
+/// masking must stay in effect throughout.
 #[test]
 #[ignore = "needs root"]
-fn nothing_is_lost_while_the_rules_are_replaced() {
+fn reinstalling_rules_loses_no_packets() {
     let mut lab = Lab::new(true);
     let newcomers = Crowd::start(&lab, newcomers);
     let datagrams = Crowd::start(&lab, datagrams);
@@ -277,11 +278,11 @@ fn nothing_is_lost_while_the_rules_are_replaced() {
     assert!(!lab.learned().iter().any(|(mac, _)| *mac == CLUSTER_MAC.to_string()), "unmasked");
 }
 
-/// SYNs of one connection on both sides of the move: the new owner takes it, unless an answer of the old one
-/// comes to the client first; then that holds. Neither resets it.
+/// A connection sends SYNs both before and after the move. The new owner gets the connection, unless the old owner's
+/// SYN-ACK reaches the client first. Neither host may reset it.
 #[test]
 #[ignore = "needs root"]
-fn half_open_connections_are_opened_by_either_host() {
+fn half_open_connections_complete_on_either_host() {
     for answers_again in [0, 5] {
         let mut lab = Lab::new(true);
         lab.a.netns.run(move || {
@@ -318,11 +319,11 @@ fn half_open_connections_are_opened_by_either_host() {
     }
 }
 
-/// A router tells the sender that a packet was too large: the host on which the connection lives gets the error, though
-/// the slice is another's.
+/// When a router reports that a packet was too big, the error reaches the host that has the connection, even though
+/// another host owns the slice.
 #[test]
 #[ignore = "needs root"]
-fn errors_about_a_moving_connection_reach_its_host() {
+fn icmp_errors_reach_connection_host_during_move() {
     let mut lab = Lab::new(true);
     let clients = [client4(1), client6(1)];
     let mut connections = lab.client.run(move || clients.map(Connection::open));
@@ -335,7 +336,7 @@ fn errors_about_a_moving_connection_reach_its_host() {
                 let line = text.lines().find(|l| l.starts_with(name)).unwrap();
                 line.split_whitespace().last().unwrap().parse().unwrap()
             };
-            // The third type of message, and "packet too big".
+            // Count ICMPv6 "packet too big" and ICMP type 3 messages.
             [count("snmp6", "Icmp6InPktTooBigs"), unreachable_heard()]
         })
     };
@@ -356,7 +357,7 @@ fn errors_about_a_moving_connection_reach_its_host() {
     connections.iter_mut().for_each(Connection::ping);
 }
 
-/// Number of messages of ICMP type 3 that the namespace of the thread has received.
+/// Returns the number of ICMP type 3 messages received in the current thread's namespace.
 fn unreachable_heard() -> u64 {
     let text = std::fs::read_to_string("/proc/thread-self/net/snmp").unwrap();
     let mut lines = text.lines().filter(|l| l.starts_with("Icmp: "));

@@ -1,5 +1,5 @@
-//! The heir of a dead host's slices, while a third host still has connections of them: real connections, and
-//! the list of those that live elsewhere in the kernel. Needs root.
+//! Tests the successor of a failed host while a third host still has connections in its slices. Covers real connections
+//! and the kernel's list of connections on other hosts. Requires root.
 
 use std::{
     collections::BTreeSet,
@@ -17,11 +17,11 @@ use onemac_rules::{
 };
 use socket2::SockRef;
 
-/// Time limit for any step, on the busiest machine.
+/// Timeout for any step, generous enough for a heavily loaded machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 const CLIENTS: [fn(u8) -> IpAddr; 2] = [client4, client6];
 
-/// Opens a connection in the client's namespace; returns the host that serves it too.
+/// Opens a connection from the client's namespace. Returns it with the number of the host that serves it.
 fn open(lab: &Lab, from: SocketAddr) -> (TcpStream, u8) {
     lab.client.run(move || {
         let mut stream = connect(from).unwrap_or_else(|e| panic!("{from}: {e}"));
@@ -37,32 +37,32 @@ fn any_port(from: IpAddr) -> SocketAddr {
     SocketAddr::new(from, 0)
 }
 
-/// One byte there and back.
+/// Sends one byte and waits for the echo.
 fn ping(stream: &mut TcpStream) {
     stream.write_all(&[1]).unwrap();
     stream.read_exact(&mut [0]).unwrap();
 }
 
-/// Number of segments that a host has dropped because their connections live elsewhere.
+/// Returns the number of segments that a host has dropped because their connections are on another host.
 fn left_alone(host: &Host) -> u64 {
     let text = host.netns.run(|| run("nft", &["list", "chain", "inet", "onemac", "known"]));
     let line = text.lines().find(|line| line.contains("lives elsewhere")).unwrap();
     line.split_once("packets ").unwrap().1.split(' ').next().unwrap().parse().unwrap()
 }
 
-/// Connections of A, some of them on B's list: B is silent about those on its list, which go on at A, and resets the
-/// others.
+/// A has several connections, some of which are on B's list. B ignores the listed ones, which continue on A, and resets
+/// the others.
 #[test]
 #[ignore = "needs root"]
-fn what_lives_elsewhere_hears_nothing_and_the_dead_hosts_clients_get_a_reset() {
+fn successor_resets_only_unlisted_connections() {
     for client in CLIENTS {
         let mut lab = Lab::new(true);
         let (mut listed, at) = open(&lab, any_port(client(1)));
         assert_eq!(at, 0xa);
-        // The same address, and another port.
+        // Same address, different port.
         let (mut orphaned, at) = open(&lab, any_port(client(1)));
         assert_eq!(at, 0xa);
-        // The same port, and another address.
+        // Same port, different address.
         let (mut namesake, at) = open(&lab, SocketAddr::new(client(2), listed.local_addr().unwrap().port()));
         assert_eq!(at, 0xa);
         lab.a.becomes(SliceState::Foreign);
@@ -79,16 +79,16 @@ fn what_lives_elsewhere_hears_nothing_and_the_dead_hosts_clients_get_a_reset() {
         wait_until(|| left_alone(&lab.b) > 0);
         assert!(listed.take_error().unwrap().is_none());
         lab.a.becomes(SliceState::Moving);
-        // Sent again, to the host that knows it.
+        // The retransmission reaches the host that knows the connection.
         listed.read_exact(&mut [0]).unwrap();
         ping(&mut listed);
     }
 }
 
-/// A listed client may open another connection from the same port, and that one is the heir's own.
+/// A listed client may open a new connection from the same port, and the successor must serve it.
 #[test]
 #[ignore = "needs root"]
-fn a_new_connection_from_a_listed_port_is_served() {
+fn serves_new_connection_from_listed_port() {
     for client in CLIENTS {
         let mut lab = Lab::new(true);
         let (old, at) = open(&lab, any_port(client(1)));
@@ -96,7 +96,7 @@ fn a_new_connection_from_a_listed_port_is_served() {
         let port = old.local_addr().unwrap();
         lab.a.becomes(SliceState::Foreign);
         lab.b.becomes_with(SliceState::Heir, &[port]);
-        // The client forgets the old connection.
+        // Abort the old connection on the client.
         SockRef::from(&old).set_linger(Some(Duration::ZERO)).unwrap();
         drop(old);
         wait_until(|| left_alone(&lab.b) > 0);
@@ -121,7 +121,7 @@ fn both() -> Wanted {
     wanted(&["192.0.2.53", "2001:db8::53"])
 }
 
-/// A host with all slices in one state, that knows these connections of others.
+/// Returns the state of a host with all slices in `state` and these connections listed as being on other hosts.
 fn with(state: SliceState, elsewhere: BTreeSet<(IpAddr, u16)>) -> Wanted {
     Wanted { services: vec![all(state, true)], elsewhere, lease: None, ..both() }
 }
@@ -135,10 +135,10 @@ fn many6(range: std::ops::Range<u32>) -> BTreeSet<(IpAddr, u16)> {
     range.map(|n| (address(n).into(), n as u16)).collect()
 }
 
-/// The slice state and its connections come and go together, in one transaction, however many they are.
+/// The slice state and the connection list change in one transaction, however long the list is.
 #[test]
 #[ignore = "needs root"]
-fn slice_state_and_connections_change_at_once() {
+fn slice_state_and_connections_change_atomically() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         let shared = with(SliceState::Shared, BTreeSet::new());
@@ -147,11 +147,11 @@ fn slice_state_and_connections_change_at_once() {
         let full = |first: u32| &many4(first..first + max) | &many6(first..first + max);
         let steps = [
             with(SliceState::Heir, many6(0..20_000)),
-            // Some stay, some go, some come.
+            // Some entries are kept, some removed and some added.
             with(SliceState::Heir, &many6(10_000..30_000) | &many4(0..5)),
             with(SliceState::Own, BTreeSet::new()),
             with(SliceState::Heir, full(0)),
-            // All go, and as many others come.
+            // All entries are replaced with the same number of new ones.
             with(SliceState::Heir, full(max)),
             with(SliceState::Shared, BTreeSet::new()),
         ];
@@ -173,10 +173,10 @@ fn slice_state_and_connections_change_at_once() {
     });
 }
 
-/// One element too many, or one that is gone already: nothing of the change is done.
+/// Adding one element too many, or removing one that no longer exists, fails the whole change.
 #[test]
 #[ignore = "needs root"]
-fn a_list_that_the_kernel_refuses_changes_nothing() {
+fn rejected_list_update_changes_nothing() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         let from = Wanted { lease: both().lease, ..with(SliceState::Shared, many4(0..1)) };
@@ -196,10 +196,10 @@ fn a_list_that_the_kernel_refuses_changes_nothing() {
     });
 }
 
-/// Useless entries are left out: those of another IP version than the shared addresses, and all where nothing is tracked.
+/// Entries are omitted if their IP version has no VIP, or if no service is tracked.
 #[test]
 #[ignore = "needs root"]
-fn what_can_not_be_listed_is_left_out() {
+fn omits_irrelevant_list_entries() {
     in_namespace(|| {
         let untracked = |wanted: Wanted| Wanted { services: vec![all(SliceState::Heir, false)], ..wanted };
         let v4 = |wanted: Wanted| Wanted { vips: crate::common::wanted(&["192.0.2.53"]).vips, ..wanted };
@@ -221,10 +221,10 @@ fn what_can_not_be_listed_is_left_out() {
     });
 }
 
-/// Changes of the list by another program are found, and repaired in place.
+/// Changes to the list by another process are detected and repaired in place.
 #[test]
 #[ignore = "needs root"]
-fn the_list_is_verified_and_mended_in_place() {
+fn list_is_verified_and_repaired_in_place() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         let rules = ruleset(&Wanted { lease: both().lease, ..with(SliceState::Heir, elsewhere()) });

@@ -1,4 +1,5 @@
-//! Our copy of the kernel's hash against slices that a kernel computed (`vectors/jhash.txt`, `vectors/affinity.txt`).
+//! Checks our implementation of the kernel's hash against slices computed by a real kernel (`vectors/jhash.txt`,
+//! `vectors/affinity.txt`).
 
 use onemac_rules::Affinity;
 
@@ -10,7 +11,7 @@ fn number(text: &str) -> u32 {
 }
 
 #[test]
-fn agrees_with_the_kernel() {
+fn matches_kernel_hash() {
     let lines: Vec<&str> =
         include_str!("../vectors/jhash.txt").lines().filter(|l| !l.starts_with('#')).collect();
     assert_eq!(lines.len(), 132);
@@ -22,7 +23,7 @@ fn agrees_with_the_kernel() {
 }
 
 #[test]
-fn agrees_with_the_kernel_whatever_decides() {
+fn matches_kernel_hash_for_all_affinities() {
     let lines: Vec<&str> =
         include_str!("../vectors/affinity.txt").lines().filter(|l| !l.starts_with('#')).collect();
     assert_eq!(lines.len(), 432);
@@ -41,7 +42,7 @@ fn agrees_with_the_kernel_whatever_decides() {
 }
 
 #[test]
-fn what_has_no_port_goes_by_the_whole_address() {
+fn portless_packets_hash_by_full_address() {
     for client in ["198.51.100.7", "2001:db8::7"] {
         let client = client.parse().unwrap();
         let by_address = Affinity::Client.slice_of(client, None, 1024, 7);

@@ -1,5 +1,5 @@
-//! Two hosts and a client on a switch, each in a network namespace of its own, with the shared addresses,
-//! rules and servers of real hosts.
+//! A test network of two hosts and a client on a switch, each in its own network namespace. The hosts have VIPs, rules
+//! and servers like real ones.
 
 use std::{
     io::{ErrorKind, Read, Write},
@@ -23,14 +23,14 @@ pub const PORT: u16 = 7;
 /// Interval at which waiting threads check whether to stop.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// A network namespace that can talk to itself.
+/// Creates a network namespace with the loopback interface up.
 fn netns() -> Netns {
     let netns = Netns::new().unwrap();
     netns.run(|| run("ip", &["link", "set", "lo", "up"]));
     netns
 }
 
-/// Threads of the servers, which end on drop.
+/// Server threads, which are stopped on drop.
 #[derive(Default)]
 pub struct Threads {
     stop: Arc<AtomicBool>,
@@ -58,7 +58,7 @@ pub struct Lab {
     pub switch: Netns,
 }
 
-/// The client's addresses.
+/// Returns the client's `n`th IPv4 address.
 pub fn client4(n: u8) -> IpAddr {
     Ipv4Addr::new(192, 0, 2, 100 + n).into()
 }
@@ -71,7 +71,7 @@ pub const CLIENTS: u8 = 16;
 pub const CLIENT_MAC: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xc]);
 
 impl Lab {
-    /// All slices are own at A and foreign at B.
+    /// Creates a lab in which host A owns all slices and host B owns none.
     pub fn new(tracked: bool) -> Self {
         let switch = netns();
         switch.run(|| {
@@ -92,7 +92,7 @@ impl Lab {
         Self { a, b, client, switch }
     }
 
-    /// MAC addresses that the switch has learned, and their ports.
+    /// Returns the MAC addresses that the switch has learned, with their ports.
     pub fn learned(&self) -> Vec<(String, String)> {
         let text = self.switch.run(|| run("bridge", &["fdb", "show", "br", "br0"]));
         let entry = |line: &str| {
@@ -103,7 +103,7 @@ impl Lab {
     }
 }
 
-/// A cable from the switch.
+/// Connects a namespace to the switch with a veth pair.
 fn plug(switch: &Netns, to: &Netns, name: &str, mac: MacAddr) {
     let (port, path, mac) = (format!("p{name}"), to.path().display().to_string(), mac.to_string());
     switch.run(move || {
@@ -112,7 +112,8 @@ fn plug(switch: &Netns, to: &Netns, name: &str, mac: MacAddr) {
         run("ip", &["link", "set", &port, "master", "br0", "up"]);
     });
     to.run(|| {
-        // Neighbours are asked only from a link-local address, which duplicate address detection would delay by a second.
+        // Neighbour solicitations need a link-local source address, which duplicate address detection would delay by a
+        // second.
         for setting in ["accept_dad", "dad_transmits"] {
             std::fs::write(format!("/proc/sys/net/ipv6/conf/{DEVICE}/{setting}"), "0").unwrap();
         }
@@ -143,7 +144,7 @@ impl Host {
             run("ip", &["link", "set", shared, "up"]);
             run("ip", &["address", "add", "192.0.2.53/32", "dev", shared]);
             run("ip", &["address", "add", "2001:db8::53/128", "dev", shared, "nodad"]);
-            // Before that the device sends nothing, not even answers.
+            // The interface sends nothing until it is up, not even replies.
             wait_until(|| run("ip", &["link", "show", shared]).contains("state UP"));
         });
         let servers = netns.run(move || {
@@ -157,8 +158,7 @@ impl Host {
         Self { netns, mac, wanted, _servers: servers }
     }
 
-    /// Replaces all rules by the same, as an agent does that takes over, or by those for another address and
-    /// another service as well.
+    /// Reinstalls the same rules, as an agent does when it takes over. If `more` is set, also adds a VIP and a service.
     pub fn reinstall(&self, more: bool) {
         let mut wanted = self.wanted.clone();
         if more {
@@ -170,12 +170,12 @@ impl Host {
         self.netns.run(move || Netfilter::open().unwrap().install(&rules).unwrap());
     }
 
-    /// Gives all slices another state.
+    /// Sets the state of all slices.
     pub fn becomes(&mut self, state: SliceState) {
         self.becomes_with(state, &[]);
     }
 
-    /// The same, while connections of these clients live elsewhere.
+    /// Sets the state of all slices, and lists the connections of these clients as being on another host.
     pub fn becomes_with(&mut self, state: SliceState, elsewhere: &[SocketAddr]) {
         let services = vec![all(state, self.wanted.services[0].tracked)];
         let elsewhere = elsewhere.iter().map(|client| (client.ip(), client.port())).collect();
@@ -186,13 +186,13 @@ impl Host {
     }
 }
 
-/// The echo server's address for a client.
+/// Returns the echo server's address in the client's IP version.
 pub fn vip(of: IpAddr) -> SocketAddr {
     let vip = if of.is_ipv4() { IpAddr::from(VIP4) } else { VIP6.into() };
     SocketAddr::new(vip, PORT)
 }
 
-/// Opens a connection to the echo server from that address and port; port 0 is any.
+/// Connects to the echo server from the given address and port. Port 0 selects any free port.
 pub fn connect(from: SocketAddr) -> std::io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(from), Type::STREAM, None)?;
     socket.bind(&from.into())?;
@@ -200,7 +200,7 @@ pub fn connect(from: SocketAddr) -> std::io::Result<TcpStream> {
     Ok(socket.into())
 }
 
-/// Waits for a condition, up to a minute on a busy machine.
+/// Waits until the condition holds, allowing up to a minute for busy machines.
 pub fn wait_until(condition: impl Fn() -> bool) {
     let patience = Instant::now() + Duration::from_secs(60);
     while !condition() {
@@ -209,12 +209,12 @@ pub fn wait_until(condition: impl Fn() -> bool) {
     }
 }
 
-/// Enlarges the receive buffer, so that nothing is lost while a thread does not run on a busy machine.
+/// Enlarges the receive buffer, so that nothing is lost while the thread is descheduled on a busy machine.
 pub fn roomy(socket: &UdpSocket) {
     setsockopt(socket, sockopt::RcvBufForce, &(16 << 20)).unwrap();
 }
 
-/// Answers each datagram with the number of the host and the datagram.
+/// Starts a UDP server that echoes each datagram, prefixed with the host's number.
 fn serve_datagrams(servers: &mut Threads, host: u8, at: SocketAddr) {
     let socket = UdpSocket::bind(at).unwrap();
     roomy(&socket);
@@ -230,7 +230,7 @@ fn serve_datagrams(servers: &mut Threads, host: u8, at: SocketAddr) {
     }));
 }
 
-/// Sends the number of the host, and then echoes.
+/// Starts a TCP server that sends the host's number and then echoes its input.
 fn serve_connections(servers: &mut Threads, host: u8, at: SocketAddr) {
     let listener = TcpListener::bind(at).unwrap();
     listener.set_nonblocking(true).unwrap();

@@ -1,4 +1,4 @@
-//! A network namespace of its own for a test, and the wanted states that the tests share.
+//! Shared test helpers: per-test network namespaces and common desired states.
 
 #![allow(dead_code)]
 #![allow(clippy::unwrap_used)] // clippy takes only functions marked #[test] for tests
@@ -21,15 +21,15 @@ use onemac_rules::{
 };
 use onemac_testkit::{Netns, command};
 
-/// Name of the service device in the namespace.
+/// Name of the service interface in the namespace.
 pub const DEVICE: &str = "eth0";
 
-/// The service device's own MAC address.
+/// The service interface's own MAC address.
 pub const DEVICE_MAC: MacAddr = MacAddr([0x52, 0x54, 0, 0x12, 0x34, 0x56]);
-/// The shared MAC address.
+/// The cluster MAC address.
 pub const CLUSTER_MAC: MacAddr = MacAddr([0x02, 0xbf, 192, 0, 2, 53]);
 
-/// Runs a job in a namespace. Threads that the job starts stay there.
+/// Runs a closure in a namespace. Threads that it spawns stay in that namespace.
 pub trait Inside {
     fn run<T: Send>(&self, job: impl FnOnce() -> T + Send) -> T;
 }
@@ -49,18 +49,18 @@ pub fn in_namespace<T: Send>(test: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-/// Runs a program in the namespace of the thread; returns its output, fails if it fails.
+/// Runs a command in the current thread's namespace and returns its output. Panics if the command fails.
 pub fn run(program: &str, arguments: &[&str]) -> String {
     command::run(program, arguments).unwrap()
 }
 
-/// Loads a text with `nft -f`; further options stand before it.
+/// Loads a ruleset with `nft -f`, passing `options` before `-f`.
 pub fn nft_load(text: &str, options: &[&str]) -> Result<String, String> {
     let mut nft = Command::new("nft");
     command::finish_with_input(nft.args(options).args(["-f", "-"]), text).map_err(|e| format!("{e:#}"))
 }
 
-/// `nft list ruleset` without the remaining time of elements, which differs from one moment to the next.
+/// Returns the output of `nft list ruleset` without the elements' remaining times, which change constantly.
 pub fn listing() -> String {
     let text = run("nft", &["list", "ruleset"]);
     let mut words = Vec::new();
@@ -77,7 +77,7 @@ pub fn listing() -> String {
     words.join("\n")
 }
 
-/// A host with these addresses that owns every third slice and holds a long lease.
+/// Returns the desired state of a host with these VIPs that owns every third slice and holds a long lease.
 pub fn wanted(vips: &[&str]) -> Wanted {
     Wanted {
         table: onemac_rules::TABLE,
@@ -113,23 +113,23 @@ pub fn wanted(vips: &[&str]) -> Wanted {
     }
 }
 
-/// The same host with other services, for a change that leaves the running lease alone.
+/// Returns a copy of `wanted` with different services and no lease, so that applying it leaves the running lease alone.
 pub fn serving(wanted: &Wanted, services: impl Into<Vec<Service>>) -> Wanted {
     Wanted { services: services.into(), lease: None, ..wanted.clone() }
 }
 
-/// The service that takes everything, its connections followed, without a slice.
+/// Returns a catch-all service with connection tracking that owns no slices.
 pub fn everything() -> Service {
     Service::everything("default", true)
 }
 
-/// A service that takes everything, all its slices in one state.
+/// Returns a catch-all service with all slices in the given state.
 pub fn all(state: SliceState, tracked: bool) -> Service {
     let slices = (0..64).map(|n| (n, state)).collect();
     Service { slices, ..Service::everything("default", tracked) }
 }
 
-/// A nameserver, a web server and the rest, each with a slice in each state, from a different first slice on.
+/// Returns a DNS, a web and a catch-all service. Each has one slice in every state, starting at a different slice.
 pub fn services() -> Vec<Service> {
     let slices = |first: u32| (0..).zip(EACH).map(|(n, state)| ((first + n) % 16, state)).collect();
     vec![
@@ -147,7 +147,7 @@ pub fn services() -> Vec<Service> {
     ]
 }
 
-/// Real servers for two of [`services`], by both methods.
+/// Returns real servers for two of the [`services`], one using direct routing and one using NAT.
 pub fn forwards() -> Vec<Forward> {
     let server = |name: &str, id, at| RealServer { name: name.into(), id, at };
     let address = |address: &str, port, masquerade| ServerPlace::Address {
@@ -190,7 +190,7 @@ pub fn forwards() -> Vec<Forward> {
     ]
 }
 
-/// Services that the kernel's IPVS knows by marks.
+/// Returns IPVS services that are identified by firewall marks.
 pub fn by_marks(marks: &[(&str, u32)]) -> Vec<Forward> {
     let forward = |(service, mark): &(&str, u32)| Forward {
         service: (*service).into(),
@@ -204,7 +204,7 @@ pub fn by_marks(marks: &[(&str, u32)]) -> Vec<Forward> {
     marks.iter().map(forward).collect()
 }
 
-/// A gateway on the device of real servers.
+/// Returns a gateway on the interface facing the real servers.
 pub fn gateway() -> Gateway {
     Gateway {
         device: "eth1".into(),
@@ -215,7 +215,7 @@ pub fn gateway() -> Gateway {
     }
 }
 
-/// Makes the devices that the rules name, besides the service device.
+/// Creates the interfaces that the rules refer to, other than the service interface.
 pub fn make_devices(wanted: &Wanted) {
     let pair =
         |one: &str, other: &str| run("ip", &["link", "add", one, "type", "veth", "peer", "name", other]);
@@ -227,7 +227,7 @@ pub fn make_devices(wanted: &Wanted) {
     }
 }
 
-/// Two nameservers that are for other addresses each, and a mail server for one.
+/// Returns a state with two DNS services on different VIPs, and a mail service on one VIP.
 pub fn by_address() -> Wanted {
     let service = |name: &str, ports: &[(Protocol, u16)], tracked, vips: &[&str]| Service {
         ports: Some(ports.to_vec()),
@@ -245,10 +245,10 @@ pub fn by_address() -> Wanted {
     Wanted { services, ..wanted(&vips) }
 }
 
-/// Another host.
+/// MAC address of another host.
 pub const PEER: MacAddr = MacAddr([0x52, 0x54, 0, 0x12, 0x34, 0x99]);
 
-/// One slice in each state, from slice 0 on.
+/// One slice in each state, starting at slice 0.
 pub const EACH: [SliceState; 8] = [
     SliceState::Own,
     SliceState::Shared,
@@ -260,37 +260,37 @@ pub const EACH: [SliceState; 8] = [
     SliceState::Foreign,
 ];
 
-/// Connections of both IP versions that live on another host.
+/// Returns IPv4 and IPv6 connections that are on another host.
 pub fn elsewhere() -> BTreeSet<(IpAddr, u16)> {
     let clients = ["198.51.100.7", "198.51.100.8", "2001:db8:1::7"];
     clients.iter().flat_map(|a| [(a.parse().unwrap(), 4000), (a.parse().unwrap(), 61_001)]).collect()
 }
 
-/// The longest lease of [`wanted`].
+/// The maximum lease duration used by [`wanted`].
 pub const LONGEST: Duration = Duration::from_secs(3600);
 
-/// A lease that outlives any test.
+/// Returns a lease that outlives any test.
 pub fn lease() -> Lease {
     lease_for(LONGEST)
 }
 
-/// A lease from now on.
+/// Returns a lease that starts now.
 pub fn lease_for(timeout: Duration) -> Lease {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     Lease { timeout, deadline_unix_ns: (now + timeout).as_nanos() as u64 }
 }
 
-/// Token by which the host knows its own frames.
+/// Returns the token that identifies the host's own renewal frames.
 pub fn token() -> Token {
     Token::new(0xf123_4567_89ab_cdefu64.to_be_bytes())
 }
 
-/// A lease whose text is always the same, until the end of 2096.
+/// Returns a lease with a fixed deadline at the end of 2096, so that it always renders the same.
 fn kept_lease() -> Lease {
     Lease { timeout: LONGEST, deadline_unix_ns: 4_007_750_399_123_456_789 }
 }
 
-/// The cases whose text is kept in tests/golden.
+/// Returns the cases that have golden files in tests/golden.
 pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
     let many: Vec<String> = (1..=24)
         .map(|n| format!("198.51.100.{n}"))
@@ -316,7 +316,7 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
-        // Few slices: docs/ruleset.md sends readers to this one.
+        // This case has few slices because docs/ruleset.md uses it as an example.
         (
             "v4-v6",
             Wanted {
@@ -355,7 +355,7 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
-        // An address with a host of its own.
+        // A VIP that is served by a dedicated host.
         (
             "whole-address",
             Wanted {
@@ -373,7 +373,7 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
                 ..wanted(&["192.0.2.53", "192.0.2.54", "2001:db8::53"])
             },
         ),
-        // Each service with another affinity.
+        // Services with different affinities.
         (
             "affinity",
             Wanted {
@@ -387,7 +387,7 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
                 ..wanted(&["192.0.2.53", "192.0.2.54", "2001:db8::53", "2001:db8::54"])
             },
         ),
-        // A service that conntrack sees whole, one that it does not see, and the others.
+        // One service that is fully tracked, one that is untracked, and the catch-all service.
         (
             "track",
             Wanted {
@@ -408,7 +408,7 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
-        // Datagrams that stay like connections, and protocols without ports.
+        // UDP sessions that are preserved like connections, and protocols without ports.
         (
             "sessions",
             Wanted {
@@ -429,7 +429,7 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
             },
         ),
         ("addresses", Wanted { lease: Some(kept_lease()), slices: 16, ..by_address() }),
-        // No device can have this cluster MAC.
+        // A multicast cluster MAC, which no interface can have.
         (
             "igmp",
             Wanted {
@@ -457,8 +457,8 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
                 second_mask: true,
                 lease: Some(kept_lease()),
                 slices: 16,
-                // One port, so that an answer tells the port that its client has asked. Another server of `dns` answers
-                // from that port too.
+                // Use a single port, so that a reply identifies the port that its client connected to. A `dns` server
+                // replies from the same port.
                 services: services()
                     .into_iter()
                     .map(|service| match service.name.as_str() {
@@ -490,7 +490,7 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
-        // The same by the kernel's IPVS, which knows the connections.
+        // The same setup with IPVS, which tracks the connections itself.
         (
             "gateway-ipvs",
             Wanted {
@@ -506,7 +506,7 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
-        // One port at two addresses: forwarded by each method, and once served here.
+        // The same port on different VIPs: forwarded by each method, and also served locally.
         (
             "director-addresses",
             Wanted {
@@ -521,7 +521,7 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
                 ..by_address()
             },
         ),
-        // A service at some addresses, and the rest.
+        // Marks for a service on some of the VIPs, and for the catch-all service.
         (
             "marks",
             Wanted {
@@ -567,7 +567,7 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
     ]
 }
 
-/// One shared address of each family.
+/// Returns a state with one IPv4 and one IPv6 VIP.
 pub fn both() -> Wanted {
     wanted(&["192.0.2.53", "2001:db8::53"])
 }

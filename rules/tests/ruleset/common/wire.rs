@@ -1,4 +1,4 @@
-//! Both ends of the service device, and observers behind the rules.
+//! Injects frames at both ends of the service interface's link, and observes which ones pass the rules.
 
 use std::{
     thread,
@@ -15,14 +15,14 @@ use onemac_testkit::Injector;
 
 use super::{frame::*, *};
 
-/// Time limit for any step, on the busiest machine.
+/// Timeout for any step, generous enough for a heavily loaded machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Both ends of the veth pair, with a table behind the rules that counts what it sees.
+/// Both ends of the veth pair, with an observer table that counts the frames that pass the rules.
 pub struct Wire {
-    /// Senders at the other end, by direction, like all arrays here.
+    /// The sender for each direction. All arrays in this struct are indexed by direction.
     senders: [Injector; 2],
-    /// Sentinels sent so far.
+    /// Number of sentinel frames sent so far.
     sentinels: [u64; 2],
 }
 
@@ -34,7 +34,7 @@ pub enum Way {
 
 impl Wire {
     pub fn new(wanted: &Wanted) -> Self {
-        // One processor, so that frames are received in the order in which they are sent.
+        // Pin to one CPU, so that frames are received in the order in which they are sent.
         let mut one = CpuSet::new();
         one.set(0).unwrap();
         sched_setaffinity(Pid::from_raw(0), &one).unwrap();
@@ -43,7 +43,7 @@ impl Wire {
             std::fs::write(format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6"), "1").unwrap();
             run("ip", &["link", "set", device, "up"]);
         }
-        // Frames that are sent before the kernel has noticed the carrier are dropped silently.
+        // Frames sent before the kernel has detected the carrier are silently dropped.
         let patience = Instant::now() + PATIENCE;
         while ![DEVICE, "far"].iter().all(|device| run("ip", &["link", "show", device]).contains("state UP"))
         {
@@ -69,14 +69,15 @@ impl Wire {
         Self { senders, sentinels: [0, 0] }
     }
 
-    /// Whether a frame that arrives at the service device gets past the rules.
+    /// Whether a frame that arrives on the service interface gets past the rules.
     pub fn passes_in(&mut self, frame: &[u8]) -> bool {
         let before = counted(Way::In, "probe");
         self.send_and_wait(Way::In, frame);
         counted(Way::In, "probe") > before
     }
 
-    /// Whether a frame that the service device sends arrives. It must not bear the cluster MAC.
+    /// Whether a frame sent on the service interface reaches the far end. Asserts that its source is not the cluster
+    /// MAC.
     pub fn passes_out(&mut self, frame: &[u8]) -> bool {
         let before = counted(Way::Out, "probe");
         self.send_and_wait(Way::Out, frame);
@@ -95,7 +96,7 @@ impl Wire {
         }
     }
 
-    /// Sends frames in, in turns: the kernel's queue, which all tests share, has room for 1,000 frames.
+    /// Sends inbound frames in batches, because the kernel's queue is shared by all tests and holds only 1,000 frames.
     pub fn send_all(&mut self, frames: &[&[u8]]) {
         for turn in frames.chunks(64) {
             let (last, first) = turn.split_last().unwrap();
@@ -104,7 +105,7 @@ impl Wire {
         }
     }
 
-    /// The numbers of the frames that get past the rules; [`number`] has given each its own.
+    /// Returns the indexes of the frames that get past the rules. Each frame must have been tagged with [`number`].
     pub fn passed(&mut self, frames: &[&[u8]]) -> Vec<usize> {
         let observer = format!(
             "table netdev passed\ndelete table netdev passed\ntable netdev passed {{\n\
@@ -120,18 +121,18 @@ impl Wire {
 
     pub fn send(&self, way: Way, frame: &[u8]) {
         let sent = self.senders[way as usize].send(frame);
-        // The sender of a frame that an egress rule drops is told ENOBUFS.
+        // Sending returns ENOBUFS if an egress rule drops the frame.
         let dropped = |error: &std::io::Error| error.raw_os_error() == Some(libc::ENOBUFS);
         sent.or_else(|e| if e.downcast_ref().is_some_and(dropped) { Ok(()) } else { Err(e) }).unwrap();
     }
 }
 
-/// Gives a frame a source MAC address by which [`Wire::passed`] finds it again.
+/// Encodes a number in the frame's source MAC address, so that [`Wire::passed`] can identify it.
 pub fn number(frame: &mut [u8], number: u16) {
     frame[6..12].copy_from_slice(&[&[2, 0, 0, 1][..], &number.to_be_bytes()].concat());
 }
 
-/// Number of frames of one kind that the observer has counted.
+/// Returns the number of frames of one kind that the observer has counted.
 pub fn counted(way: Way, kind: &str) -> u64 {
     let chain = match way {
         Way::In => "in",
