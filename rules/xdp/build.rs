@@ -1,4 +1,5 @@
-//! Compiles the XDP program with clang. Without clang the crate has no program and says so.
+//! Compiles the XDP program with clang. If clang is missing, the crate is built without the program and prints a
+//! warning.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -20,7 +21,8 @@ fn main() {
             println!(
                 "cargo::warning=no clang: `xdp` in a definition will have no effect (apt-get install clang)"
             );
-            // clang may come later. A path that is not there would have everything compiled again at every build.
+            // Rerun if clang is installed later. Watch the directory, because watching a missing path would trigger a
+            // full rebuild every time.
             if Path::new(PROGRAMS).is_dir() {
                 println!("cargo::rerun-if-changed={PROGRAMS}");
             }
@@ -28,7 +30,7 @@ fn main() {
     }
 }
 
-/// `CLANG`, or else the first one of the usual names that runs.
+/// Returns `CLANG`, or else the first of the usual clang binary names that can be run.
 fn clang() -> Option<String> {
     let versions = (14..=22).rev().map(|version| format!("clang-{version}"));
     let names = env::var("CLANG").into_iter().chain(["clang".to_owned()]).chain(versions);
@@ -38,7 +40,7 @@ fn clang() -> Option<String> {
 }
 
 fn compiles(clang: &str, out: &Path) -> bool {
-    // v3 has arithmetic of 32 bits, which the hash consists of; Linux knows it since 5.1.
+    // v3 provides the 32-bit arithmetic that the hash uses. Linux has supported it since 5.1.
     let flags =
         ["-O2", "-mcpu=v3", "-g", "-target", "bpf", "-Wall", "-Wextra", "-Werror", "-c", SOURCE, "-o"];
     match Command::new(clang).args(flags).arg(out).output() {

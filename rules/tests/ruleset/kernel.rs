@@ -1,4 +1,4 @@
-//! Against the running kernel and the installed nft, in network namespaces of the tests' own. Needs root.
+//! Tests against the running kernel and the installed nft, each in its own network namespace. Requires root.
 
 use std::{
     collections::BTreeSet,
@@ -17,13 +17,13 @@ use onemac_rules::{
 };
 use proptest::prelude::*;
 
-/// The text and the netlink messages agree: nft loads from the text, to the last expression, the same as `install`
-/// makes, in the kernel's own representation and in nft's listing.
+/// Loading the text with nft produces exactly the same rules as `install`, both in the kernel's representation and in
+/// nft's listing.
 #[test]
 #[ignore = "needs root"]
-fn text_and_netlink_say_the_same() {
+fn text_and_netlink_install_identical_rules() {
     for (name, mut wanted) in golden_cases() {
-        // The lease must not run out before it is listed, on the busiest machine.
+        // The lease must not expire before it is listed, even on a heavily loaded machine.
         wanted.lease = wanted.lease.map(|_| lease());
         wanted.longest_lease = LONGEST;
         in_namespace(move || {
@@ -38,7 +38,7 @@ proptest! {
 
     #[test]
     #[ignore = "needs root"]
-    fn whatever_is_wanted_loads_and_says_the_same(wanted in any_wanted()) {
+    fn text_and_netlink_match_for_random_states(wanted in any_wanted()) {
         in_namespace(move || {
             if wanted.device != DEVICE {
                 run("ip", &["link", "set", DEVICE, "down"]);
@@ -48,13 +48,13 @@ proptest! {
         });
     }
 
-    /// One transaction leads from any former state to the wanted one. There is none if the installed rules do not
-    /// differ: an untracked cluster has no list of connections, and fewer slice states.
+    /// Any state can be changed to any other in one transaction. No transaction is needed if the rules are the same,
+    /// which can happen because an untracked cluster has no connection list and fewer slice states.
     #[test]
     #[ignore = "needs root"]
-    fn one_follows_the_other(former in any_wanted(), wanted in any_wanted(), kept in any::<[bool; 7]>()) {
+    fn any_state_change_is_one_transaction(former in any_wanted(), wanted in any_wanted(), kept in any::<[bool; 7]>()) {
         in_namespace(move || {
-            // Some values stay the same.
+            // Keep some values unchanged.
             let keep = |n: usize| kept[n];
             let wanted = Wanted {
                 device: DEVICE.into(),
@@ -75,14 +75,14 @@ proptest! {
             netfilter.install(&ruleset(&former)).unwrap();
             let before = netfilter.generation().unwrap();
             netfilter.install(&ruleset(&wanted)).unwrap();
-            // A lease starts over each time.
+            // Installing always restarts the lease.
             let differs = wanted.lease.is_some() || ruleset(&former) != ruleset(&wanted);
             let transactions = netfilter.generation().unwrap() - before;
             assert_eq!(transactions, u32::from(differs), "transactions");
             assert_eq!(netfilter.verify(&ruleset(&wanted)).unwrap(), []);
             assert!(!netfilter.disturbed().unwrap());
 
-            // The way back, without reading the kernel's tables.
+            // Revert to the former state without reading the kernel's tables.
             if netfilter.turn(&ruleset(&wanted), &ruleset(&former)).unwrap() {
                 assert!(!netfilter.disturbed().unwrap());
                 assert_eq!(netfilter.verify(&ruleset(&former)).unwrap(), []);
@@ -106,7 +106,7 @@ fn any_wanted() -> impl Strategy<Value = Wanted> {
     let lease = (any::<u32>(), any::<u64>()).prop_map(|(ms, deadline_unix_ns)| Lease {
         // Long enough to be listed, short enough for nft 1.0.6 to print.
         timeout: Duration::from_millis(60_000 + u64::from(ms)),
-        // Years of four digits.
+        // Keep the year to four digits.
         deadline_unix_ns: deadline_unix_ns % 10_000_000_000_000_000_000,
     });
     (
@@ -195,7 +195,7 @@ fn agree(name: &str, wanted: &Wanted) {
     assert_eq!(listing(), by_netlink, "{name}: the listing changes when it is loaded");
 }
 
-/// Neighbours by name: another table of the family, the same name in other families.
+/// Uses tables with similar names: another table in the same family, and the same name in other families.
 #[test]
 #[ignore = "needs root"]
 fn foreign_tables_are_untouched() {
@@ -229,10 +229,10 @@ fn foreign_tables_are_untouched() {
     });
 }
 
-/// The kernel rounds timeouts to its ticks.
+/// The kernel rounds timeouts to jiffies.
 #[test]
 #[ignore = "needs root"]
-fn a_lease_of_any_length_can_be_installed() {
+fn installs_lease_of_any_length() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         for ms in [249, 250, 251, 333, 1001, 59_999] {
@@ -242,10 +242,10 @@ fn a_lease_of_any_length_can_be_installed() {
     });
 }
 
-/// An earlier run's table of that name is replaced, with any contents.
+/// A table left by an earlier run is replaced, whatever it contains.
 #[test]
 #[ignore = "needs root"]
-fn install_replaces_what_an_earlier_run_left() {
+fn install_replaces_stale_table() {
     in_namespace(|| {
         let left = "table netdev onemac {\n\tset owned {\n\t\ttype ipv4_addr\n\t}\n\tchain old {\n\t\tdrop\n\t}\n\
                     \tchain ingress {\n\t\ttype filter hook ingress device \"far\" priority -7; policy drop;\n\
@@ -257,10 +257,10 @@ fn install_replaces_what_an_earlier_run_left() {
     });
 }
 
-/// A cluster without an IPv4 address, and back: the table for ARP comes and goes.
+/// The ARP table is removed when the cluster has no IPv4 VIP, and restored when it has one again.
 #[test]
 #[ignore = "needs root"]
-fn a_table_that_is_not_wanted_any_more_goes() {
+fn removes_unneeded_tables() {
     in_namespace(|| {
         let without_v4 = wanted(&["2001:db8::53"]);
         let mut netfilter = Netfilter::open().unwrap();
@@ -277,11 +277,11 @@ fn a_table_that_is_not_wanted_any_more_goes() {
     });
 }
 
-/// The largest cluster: all 4,096 slices, 32 addresses; and then far more than fits into the default send
-/// buffer (208 KiB), or into one page of libnftnl's own batches (128 KiB).
+/// Installs the largest cluster (4,096 slices and 32 VIPs), and then a ruleset that far exceeds both the default send
+/// buffer (208 KiB) and a page of libnftnl's own batches (128 KiB).
 #[test]
 #[ignore = "needs root"]
-fn large_transactions_are_one_transaction() {
+fn large_ruleset_installs_in_one_transaction() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         let (_, base) = golden_cases().pop().unwrap();
@@ -316,10 +316,10 @@ fn large_transactions_are_one_transaction() {
     });
 }
 
-/// Other programs wait for a part of the change at most, and the kernel examines all maps only a few times.
+/// Other processes wait for at most one part of the change, and the kernel examines all maps only a few times.
 #[test]
 #[ignore = "needs root"]
-fn a_change_of_very_many_slices_is_a_few_transactions() {
+fn large_slice_change_uses_few_transactions() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         let named = |n: u16| Service {
@@ -346,10 +346,10 @@ fn a_change_of_very_many_slices_is_a_few_transactions() {
     });
 }
 
-/// Normal running: slices come and go and the lease is renewed, while others use nftables too.
+/// Simulates normal operation, with slices changing and the lease being renewed while another process uses nftables.
 #[test]
 #[ignore = "needs root"]
-fn changes_hold_while_others_commit() {
+fn changes_succeed_during_concurrent_commits() {
     in_namespace(|| {
         let mut wanted = both();
         let mut netfilter = Netfilter::open().unwrap();
@@ -358,9 +358,9 @@ fn changes_hold_while_others_commit() {
 
         let stop = AtomicBool::new(false);
         thread::scope(|scope| {
-            // Also when a change fails: the scope waits for the thread.
+            // Stop the thread even if a change fails, because the scope waits for it.
             let _stop = OnDrop(|| stop.store(true, Ordering::Relaxed));
-            // A thread inherits the namespace of the one that starts it.
+            // A thread inherits the namespace of the thread that spawns it.
             scope.spawn(|| {
                 while !stop.load(Ordering::Relaxed) {
                     run("nft", &["add table ip foreign; add chain ip foreign c; delete table ip foreign"]);
@@ -377,7 +377,8 @@ fn changes_hold_while_others_commit() {
                 netfilter.change(&wanted, &to).unwrap_or_else(|e| panic!("change {n}: {e}"));
                 wanted = to;
                 if n % 30 == 0 {
-                    // Other programs' commits are no difference, however frequent; a read may fail because of them.
+                    // Commits by other processes must never show up as differences, however frequent they are, but they
+                    // may make a read fail.
                     match netfilter.verify(&ruleset(&wanted)) {
                         Ok(differences) => assert_eq!(differences, []),
                         Err(Error::Unsteady { .. }) => {}
@@ -388,7 +389,7 @@ fn changes_hold_while_others_commit() {
                 }
             }
             println!("one change: {:?} on average", started.elapsed() / 300);
-            // Wait until a commit of the other program is noticed.
+            // Wait until a commit by the other process is detected.
             let patience = Instant::now() + Duration::from_secs(60);
             while !netfilter.disturbed().unwrap() {
                 assert!(Instant::now() < patience, "nobody else seems to commit");
@@ -413,10 +414,10 @@ impl<F: Fn()> Drop for OnDrop<F> {
     }
 }
 
-/// Every packet of the host pays for each chain on a hook.
+/// Each chain on a hook adds a cost to every packet on the host.
 #[test]
 #[ignore = "needs root"]
-fn chains_come_and_go_with_the_need_for_them() {
+fn temporary_chains_exist_only_while_needed() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         let mut from = Wanted { services: vec![all(SliceState::Own, true)], lease: None, ..both() };
@@ -443,7 +444,7 @@ fn chains_come_and_go_with_the_need_for_them() {
 
 #[test]
 #[ignore = "needs root"]
-fn only_large_rules_on_a_kernel_without_ours_come_in_portions() {
+fn only_large_fresh_installs_are_batched() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         let mut transactions = |slices, more: u16| {
@@ -465,10 +466,10 @@ fn only_large_rules_on_a_kernel_without_ours_come_in_portions() {
     });
 }
 
-/// A change of which one part cannot be done is not done at all, and says which part.
+/// If one part of a change fails, none of it is applied, and the error names the part.
 #[test]
 #[ignore = "needs root"]
-fn a_refused_change_changes_nothing() {
+fn rejected_change_is_rolled_back() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         let without = Wanted { lease: None, ..both() };
@@ -486,10 +487,10 @@ fn a_refused_change_changes_nothing() {
     });
 }
 
-/// The kernel ends the lease by itself; a later renewal starts it again, expired leftovers or not.
+/// The kernel expires the lease on its own. A later renewal restarts it, even if expired elements remain.
 #[test]
 #[ignore = "needs root"]
-fn a_lease_ends_by_itself_and_can_be_renewed() {
+fn lease_expires_and_can_be_renewed() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         let without = Wanted { lease: None, longest_lease: Duration::from_millis(400), ..both() };
@@ -516,13 +517,13 @@ fn a_lease_ends_by_itself_and_can_be_renewed() {
     });
 }
 
-/// Without the device nothing is made, and the message says which is missing.
+/// If the interface is missing, nothing is created and the error names the interface.
 #[test]
 #[ignore = "needs root"]
-fn a_missing_device_is_named() {
+fn error_names_missing_interface() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
-        // Without a lease no rule of it needs the device's index: newer kernels would take the chains.
+        // Without a lease, no rule needs the interface's index, so newer kernels would accept the chains.
         let absent = Wanted { device: "eth7".into(), lease: None, ..both() };
         let error = netfilter.install(&ruleset(&absent)).unwrap_err();
         assert!(matches!(&error, Error::NoDevice { device } if device == "eth7"), "{error:?}");
@@ -531,13 +532,13 @@ fn a_missing_device_is_named() {
     });
 }
 
-/// Without the privilege nothing is made, and the message says what is needed.
+/// Without privileges, nothing is created and the error names the required capability.
 #[test]
 #[ignore = "needs root"]
-fn a_missing_privilege_is_named() {
+fn error_names_missing_capability() {
     in_namespace(|| {
-        // The raw system call concerns this thread only; with the user go its capabilities.
-        // SAFETY: takes numbers, touches no memory.
+        // The raw system call affects only this thread. Changing the user also drops its capabilities.
+        // SAFETY: the call takes only integers and accesses no memory.
         let result = unsafe { libc::syscall(libc::SYS_setresuid, 65534, 65534, 65534) };
         assert_eq!(result, 0);
         let mut netfilter = Netfilter::open().unwrap();
@@ -552,10 +553,10 @@ fn a_missing_privilege_is_named() {
     });
 }
 
-/// Every sysctl of the table exists for a macvlan device on this kernel, and holds what is written.
+/// Every sysctl in the table exists for a macvlan interface on this kernel and keeps the value written to it.
 #[test]
 #[ignore = "needs root"]
-fn the_sysctls_exist() {
+fn all_sysctls_exist() {
     in_namespace(|| {
         run("ip", &["link", "add", "onemac0", "link", DEVICE, "type", "macvlan", "mode", "private"]);
         // Loads conntrack.

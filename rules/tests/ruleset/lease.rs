@@ -1,5 +1,5 @@
-//! Renewals of the lease with real frames: which frames extend it, which do not, and that no other program is
-//! disturbed. Needs root.
+//! Tests lease renewal with real frames: which frames extend the lease, which do not, and that other processes are
+//! unaffected. Requires root.
 
 use std::{
     net::Ipv4Addr,
@@ -14,10 +14,10 @@ use onemac_rules::{
     ruleset,
 };
 
-/// A client of one of the host's slices.
+/// A client in one of the host's slices.
 const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 
-/// A host that accepts everything, for this long.
+/// Returns the state of a host that owns all slices and has the given maximum lease.
 fn host(longest_lease: Duration) -> Wanted {
     Wanted { longest_lease, lease: None, services: vec![all(onemac_rules::SliceState::Own, false)], ..both() }
 }
@@ -34,13 +34,13 @@ fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_nanos() as u64
 }
 
-/// A frame with a token and a time, like the agent's, from another sender.
+/// Builds a renewal frame like the agent's, but from another sender.
 fn renewal(token: Token, time: u64) -> Vec<u8> {
     let payload = [&token.bytes()[..], &time.to_ne_bytes(), &[0; 30]].concat();
     ethernet(DEVICE_MAC.0, PROBE_MAC, ETH_TEST, &payload)
 }
 
-/// Start of the quantum that has this time.
+/// Returns the start of the quantum that contains `time`.
 fn quantum(longest: Duration, time: u64) -> u64 {
     let bits = (longest.as_nanos() as u64 / 16).ilog2();
     time >> bits << bits
@@ -51,10 +51,10 @@ fn elements() -> usize {
     text.split_once("elements = {").map_or(0, |(_, rest)| rest.matches("expires").count())
 }
 
-/// The index of the device is remembered, and another device may have the name by now.
+/// The interface index is cached, but the name may since have been given to another interface.
 #[test]
 #[ignore = "needs root"]
-fn a_lease_is_renewed_by_the_device_that_is_there() {
+fn renews_after_interface_is_recreated() {
     in_namespace(|| {
         let wanted = host(Duration::from_millis(800));
         let leased = with_lease(&wanted, wanted.longest_lease);
@@ -77,7 +77,7 @@ fn a_lease_is_renewed_by_the_device_that_is_there() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_renewal_is_no_transaction() {
+fn renewal_needs_no_transaction() {
     in_namespace(|| {
         let wanted = host(Duration::from_millis(800));
         let mut netfilter = Netfilter::open().unwrap();
@@ -87,7 +87,7 @@ fn a_renewal_is_no_transaction() {
         let before = netfilter.generation().unwrap();
         let (mut spent, mut renewals, mut commits) = (Duration::ZERO, 0, 0);
         let begun = Instant::now();
-        // Longer than the kernel takes to remove expired elements.
+        // Run for longer than the kernel takes to remove expired elements.
         while begun.elapsed() < Duration::from_secs(5) {
             let started = Instant::now();
             let renewed = netfilter.renew(&with_lease(&wanted, wanted.longest_lease)).unwrap();
@@ -95,7 +95,8 @@ fn a_renewal_is_no_transaction() {
             spent += took;
             renewals += 1;
             if renewed == Renewed::ByCommit {
-                // An element that would expire a tick early is made anew, which happens if this thread was delayed by a tick.
+                // An element that would expire a tick early is recreated. This happens if this thread was delayed by a
+                // tick.
                 assert!(took > Duration::from_millis(20), "renewal {renewals} took {took:?}");
                 commits += 1;
             }
@@ -107,7 +108,7 @@ fn a_renewal_is_no_transaction() {
         let lasting = with_lease(&wanted, wanted.longest_lease);
         assert_eq!(netfilter.verify(&ruleset(&lasting)).unwrap(), []);
 
-        // On the slowest machine, one of many renewals is quick enough.
+        // Retry, so that at least one renewal is fast enough even on a slow machine.
         let passes = (0..50).any(|_| {
             netfilter.renew(&with_lease(&wanted, wanted.longest_lease)).unwrap();
             wire.passes_in(&query())
@@ -116,7 +117,7 @@ fn a_renewal_is_no_transaction() {
     });
 }
 
-/// A host with leases so long that nothing depends on how quick the machine is.
+/// Runs a test with leases so long that the speed of the machine does not matter.
 fn lasting(test: impl FnOnce(Wire, Netfilter, Wanted) + Send + 'static) {
     in_namespace(move || {
         let wanted = host(LONGEST);
@@ -137,7 +138,7 @@ fn only_the_agent_can_renew() {
         assert!(wire.passes_out(&renewal(foreign, time)), "another's frame of the same kind goes its way");
         assert_eq!(netfilter.lease_left().unwrap(), None, "by a wrong token, or from outside");
         assert!(!wire.passes_in(&query()));
-        // The next quantum too: this one may be over when the query comes.
+        // Renew the next quantum too, because the current one may be over when the query arrives.
         let length = 1 << (LONGEST.as_nanos() as u64 / 16).ilog2();
         for time in [time, time + length] {
             assert!(!wire.passes_out(&renewal(wanted.token, time)), "the agent's own frame leaves");
@@ -149,7 +150,7 @@ fn only_the_agent_can_renew() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_frame_that_is_late_is_worth_nothing() {
+fn late_renewal_frame_has_no_effect() {
     lasting(|mut wire, mut netfilter, wanted| {
         let length = 1 << (LONGEST.as_nanos() as u64 / 16).ilog2();
         let present = quantum(LONGEST, now());
@@ -163,7 +164,7 @@ fn a_frame_that_is_late_is_worth_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_lease_that_is_cut_short_is() {
+fn lease_can_be_shortened() {
     lasting(|mut wire, mut netfilter, wanted| {
         assert_eq!(netfilter.renew(&with_lease(&wanted, LONGEST)).unwrap(), Renewed::ByPackets);
         let long = elements();
@@ -185,10 +186,10 @@ fn a_lease_that_is_cut_short_is() {
     });
 }
 
-/// A wall clock that is set back by less than the lease: the times that come again expire before they are over.
+/// If the wall clock is set back by less than the lease, the elements of the repeated quanta would expire too early.
 #[test]
 #[ignore = "needs root"]
-fn what_would_expire_before_its_time_is_made_anew() {
+fn recreates_elements_that_would_expire_early() {
     lasting(|_, mut netfilter, wanted| {
         let lease = lease_for(LONGEST);
         let early = onemac_rules::Lease { timeout: LONGEST / 4, ..lease };
@@ -205,10 +206,11 @@ fn what_would_expire_before_its_time_is_made_anew() {
     });
 }
 
-/// If anything stops the frames, the kernel still accepts after a renewal, or the agent gets an error.
+/// If anything blocks the renewal frames, either the kernel still accepts traffic after a renewal or the agent gets an
+/// error.
 #[test]
 #[ignore = "needs root"]
-fn a_renewal_is_read_back() {
+fn renewal_is_verified() {
     lasting(|mut wire, mut netfilter, wanted| {
         let renewed = |netfilter: &mut Netfilter| netfilter.renew(&with_lease(&wanted, LONGEST));
         assert_eq!(renewed(&mut netfilter).unwrap(), Renewed::ByPackets);
@@ -237,7 +239,7 @@ fn a_renewal_is_read_back() {
         netfilter.install(&ruleset(&with_lease(&wanted, LONGEST))).unwrap();
         assert_eq!(renewed(&mut netfilter).unwrap(), Renewed::ByPackets);
 
-        // No room: elements of another program, and expired ones that were not yet removed.
+        // Fill the set, as elements added by another process or expired ones awaiting removal would.
         run("nft", &["flush set netdev onemac lease"]);
         let many = (0..64).map(|n| format!("{} timeout 1h", n * 1000)).collect::<Vec<_>>().join(", ");
         run("nft", &[&format!("add element netdev onemac lease {{ {many} }}")]);
@@ -257,10 +259,10 @@ fn a_renewal_is_read_back() {
     });
 }
 
-/// The other end may be gone, and the device may be a bridge.
+/// The link's peer may be down, and the interface may be a bridge.
 #[test]
 #[ignore = "needs root"]
-fn a_renewal_needs_no_carrier_and_works_on_a_bridge() {
+fn renews_without_carrier_and_on_a_bridge() {
     in_namespace(|| {
         run("ip", &["link", "add", "br0", "type", "bridge"]);
         run("ip", &["link", "set", "br0", "up"]);
@@ -276,10 +278,10 @@ fn a_renewal_needs_no_carrier_and_works_on_a_bridge() {
     });
 }
 
-/// Others' transactions, however long, do not keep the agent from renewing.
+/// Transactions by other processes do not block renewals, however long they take.
 #[test]
 #[ignore = "needs root"]
-fn a_renewal_waits_for_nobody_elses_transaction() {
+fn renewal_is_not_blocked_by_other_transactions() {
     lasting(|_, mut netfilter, wanted| {
         let elements: Vec<String> = (0..100_000u32).map(|n| Ipv4Addr::from(n).to_string()).collect();
         let text = format!(

@@ -1,4 +1,5 @@
-//! The marks by which IPVS knows services, counted where IPVS reads them: just before delivery to this host. Needs root.
+//! Tests the firewall marks that identify IPVS services. They are counted where IPVS reads them, just before local
+//! delivery. Requires root.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -8,7 +9,7 @@ use onemac_rules::{Wanted, netlink::Netfilter, ruleset};
 const CLIENT4: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 7));
 const CLIENT6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 7));
 
-/// Installs the rules, and counts packets that come to IPVS with a mark from 1 to 9, and without one.
+/// Installs the rules, and adds counters for packets that reach IPVS unmarked or with a mark from 1 to 9.
 fn host(wanted: &Wanted) -> Wire {
     run("ip", &["link", "set", DEVICE, "address", &DEVICE_MAC.to_string()]);
     Netfilter::open().unwrap().install(&ruleset(wanted)).unwrap();
@@ -18,7 +19,7 @@ fn host(wanted: &Wanted) -> Wire {
     for vip in &wanted.vips {
         let length = if vip.is_ipv4() { 32 } else { 128 };
         run("ip", &["address", "add", &format!("{vip}/{length}"), "dev", "lo"]);
-        // The kernel makes the route of an IPv6 address a little later.
+        // The kernel adds the route for an IPv6 address after a short delay.
         let version = if vip.is_ipv4() { "-4" } else { "-6" };
         lab::wait_until(|| {
             run("ip", &[version, "route", "show", "table", "local"]).contains(&vip.to_string())
@@ -30,7 +31,7 @@ fn host(wanted: &Wanted) -> Wire {
     wire
 }
 
-/// Number of packets that have come with each mark.
+/// Returns the number of packets seen with each mark.
 fn marked() -> Vec<u64> {
     let text = run("nft", &["list", "chain", "inet", "observer", "ipvs"]);
     let count = |line: &str| line.split_once("packets ")?.1.split(' ').next()?.parse().ok();
@@ -59,7 +60,7 @@ fn marks_are(wanted: Wanted, expected: &[(&str, u8, u16, usize)]) {
 
 #[test]
 #[ignore = "needs root"]
-fn all_ports_of_a_service_have_its_mark() {
+fn marks_all_ports_of_a_service() {
     let services = services().into_iter().map(|service| service.owning(0..16)).collect();
     let two = ["192.0.2.53", "2001:db8::53"];
     marks_are(
@@ -78,7 +79,7 @@ fn all_ports_of_a_service_have_its_mark() {
 
 #[test]
 #[ignore = "needs root"]
-fn all_other_ports_may_have_one_and_a_port_another_at_each_address() {
+fn marks_catch_all_and_per_vip_services() {
     let services = by_address().services.into_iter().map(|service| service.owning(0..64)).collect();
     let forwards = by_marks(&[("ns", 2), ("mail", 3), ("default", 4)]);
     marks_are(

@@ -1,6 +1,6 @@
-//! Effect of the installed rules on frames: each is sent over a veth pair and looked for behind the rules.
+//! Tests the effect of the installed rules by sending frames over a veth pair and checking which ones pass.
 //!
-//! The predictions are made with our copy of the kernel's hash. Needs root.
+//! The expected results come from our implementation of the kernel's hash. Requires root.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -20,7 +20,7 @@ fn host() -> Wanted {
     wanted(&["192.0.2.53", "2001:db8::53"])
 }
 
-/// Addresses of clients whose slice the host owns, or does not.
+/// Returns client addresses whose slices the host owns or, if `owned` is false, does not own.
 fn clients4(owned: bool) -> impl Iterator<Item = Ipv4Addr> {
     (1..=254).map(|n| Ipv4Addr::new(198, 51, 100, n)).filter(move |a| is_owned(IpAddr::V4(*a)) == owned)
 }
@@ -53,7 +53,7 @@ fn theirs6() -> Ipv6Addr {
     clients6(false).next().unwrap()
 }
 
-/// A test with the rules of [`host`] in place, and the wire to send by.
+/// Runs a test with the rules of [`host`] installed and a link to send frames on.
 fn with_rules(test: impl FnOnce(Wire, Netfilter) + Send + 'static) {
     in_namespace(move || {
         let mut netfilter = Netfilter::open().unwrap();
@@ -65,7 +65,7 @@ fn with_rules(test: impl FnOnce(Wire, Netfilter) + Send + 'static) {
 
 #[test]
 #[ignore = "needs root"]
-fn clients_are_told_apart_as_predicted_and_counted() {
+fn accepts_and_counts_clients_of_owned_slices() {
     with_rules(|mut wire, mut netfilter| {
         for owned in [true, false] {
             for client in clients4(owned).take(12) {
@@ -86,7 +86,7 @@ fn clients_are_told_apart_as_predicted_and_counted() {
 
 #[test]
 #[ignore = "needs root"]
-fn fragments_and_echo_requests_go_by_their_source() {
+fn fragments_and_echo_requests_hash_by_source() {
     with_rules(|mut wire, _| {
         for (client, owned) in [(mine4(), true), (theirs4(), false)] {
             let router = if owned { theirs4() } else { mine4() };
@@ -95,9 +95,10 @@ fn fragments_and_echo_requests_go_by_their_source() {
                 (UDP, 0x0003, vec![0; 24]),
                 (ICMP, 0, icmp(8, &[0; 40])),
                 (ICMP, 0x2000, icmp(8, &[0; 40])),
-                // Looks like an error about another host's connection, but is the middle of a fragment.
+                // Looks like an ICMP error about another host's connection, but is the payload of a non-initial
+                // fragment.
                 (ICMP, 0x0003, icmp(3, &ip4(VIP4, router, UDP, 0, &[0; 8]))),
-                // An error that quotes too little to tell.
+                // An ICMP error whose quoted packet is too short to identify the client.
                 (ICMP, 0, icmp(3, &ip4(VIP4, router, UDP, 0, &[])[..12])),
             ] {
                 let packet = ip4(client, VIP4, protocol, fragment, &payload);
@@ -140,7 +141,7 @@ fn icmp_errors_go_to_the_host_of_the_connection() {
                     let error = icmp(kind, &quoted);
                     let packet = ip6(router, VIP6, ICMP6, &error);
                     assert_eq!(wire.passes_in(&for_cluster(ETH_IP6, &packet)), owned, "{router} {kind}");
-                    // Behind a hop-by-hop header of eight bytes (RFC 8200: a padding option of six).
+                    // After an 8-byte hop-by-hop header that holds a 6-byte padding option (RFC 8200).
                     let behind = [&[ICMP6, 0, 1, 4, 0, 0, 0, 0], &error[..]].concat();
                     let packet = ip6(router, VIP6, 0, &behind);
                     assert_eq!(wire.passes_in(&for_cluster(ETH_IP6, &packet)), owned, "{router} {kind}");
@@ -152,7 +153,7 @@ fn icmp_errors_go_to_the_host_of_the_connection() {
 
 #[test]
 #[ignore = "needs root"]
-fn one_host_answers_who_has_the_address() {
+fn only_slice_owner_answers_arp_and_nd() {
     with_rules(|mut wire, _| {
         let ask =
             |asker, target| ethernet(BROADCAST, PROBE_MAC, ETH_ARP, &arp(1, (PROBE_MAC, asker), target));
@@ -170,7 +171,7 @@ fn one_host_answers_who_has_the_address() {
             wire.passes_in(&solicit(theirs6(), (GROUP, GROUP_MAC), SAME_GROUP)),
             "an own address of the host that shares the group is not concerned"
         );
-        // Probes of a router that knows the address already.
+        // Unicast probes from a router that has already resolved the address.
         let cluster = host().cluster_mac.0;
         assert!(wire.passes_in(&solicit(mine6(), (VIP6, cluster), VIP6)));
         assert!(!wire.passes_in(&solicit(theirs6(), (VIP6, cluster), VIP6)));
@@ -185,7 +186,7 @@ fn one_host_answers_who_has_the_address() {
 
 #[test]
 #[ignore = "needs root"]
-fn nothing_else_comes_in_by_the_cluster_mac() {
+fn drops_non_vip_traffic_to_cluster_mac() {
     with_rules(|mut wire, _| {
         for (kind, payload) in [
             (ETH_IP, ip4(mine4(), OTHER4, UDP, 0, &[0; 20])),
@@ -202,7 +203,7 @@ fn nothing_else_comes_in_by_the_cluster_mac() {
 
 #[test]
 #[ignore = "needs root"]
-fn without_a_lease_nothing_is_accepted_or_answered() {
+fn drops_vip_traffic_without_a_lease() {
     with_rules(|mut wire, mut netfilter| {
         let frames = [
             for_cluster(ETH_IP, &ip4(mine4(), VIP4, UDP, 0, &[0; 20])),
@@ -242,7 +243,7 @@ fn without_a_lease_nothing_is_accepted_or_answered() {
 
 #[test]
 #[ignore = "needs root"]
-fn slices_change_hands_at_once() {
+fn slice_ownership_changes_immediately() {
     with_rules(|mut wire, mut netfilter| {
         let mine = &host().services[0];
         let others = (0..host().slices).filter(|n| !mine.slices.contains_key(n));
@@ -253,10 +254,10 @@ fn slices_change_hands_at_once() {
     });
 }
 
-/// If another program takes slices out of the map, the host is silent for them.
+/// If another process removes slices from the map, the host drops their packets.
 #[test]
 #[ignore = "needs root"]
-fn a_slice_that_is_not_in_the_map_is_dropped() {
+fn drops_slices_missing_from_the_map() {
     with_rules(|mut wire, _| {
         run("nft", &["flush", "map", "netdev", "onemac", "slices"]);
         let question = ip6(mine6(), GROUP, ICMP6, &neighbour(135, VIP6, 1, PROBE_MAC));
@@ -272,7 +273,7 @@ fn a_slice_that_is_not_in_the_map_is_dropped() {
     });
 }
 
-/// The first look sees only headers without options; those with options are told apart all the same.
+/// The fast path handles only headers without options, but packets with options must get the same owner.
 #[test]
 #[ignore = "needs root"]
 fn ip_options_do_not_change_the_owner() {
@@ -287,7 +288,7 @@ fn ip_options_do_not_change_the_owner() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_mask_and_the_guards_hold() {
+fn egress_masks_cluster_mac_and_guards_vips() {
     with_rules(|mut wire, _| {
         let wanted = host();
         let (own, cluster) = (wanted.device_mac.0, wanted.cluster_mac.0);
@@ -306,10 +307,10 @@ fn the_mask_and_the_guards_hold() {
             assert!(!wire.passes_out(&by(own, VIP6)), "type {kind}");
             assert!(wire.passes_out(&by(own, OTHER6)), "type {kind}: not a VIP");
         }
-        // An advertisement without the option, the answer to a unicast probe.
+        // An advertisement without the link-layer address option, as sent in reply to a unicast probe.
         let bare = ip6(VIP6, mine6(), ICMP6, &icmp(136, &VIP6.octets()));
         assert!(wire.passes_out(&ethernet(PROBE_MAC, cluster, ETH_IP6, &bare)));
-        // Anything else with the cluster MAC, a multicast listener report for one.
+        // Any other frame from the cluster MAC, such as a multicast listener report.
         assert!(wire.passes_out(&ethernet(BROADCAST, cluster, ETH_TEST, &[0; 46])));
     });
 }

@@ -1,4 +1,4 @@
-//! Delivery probes pass in any slice, and nothing else does. Needs root.
+//! Tests that delivery probes, and nothing else, are accepted in any slice. Requires root.
 
 use crate::common::{fate::*, frame::*, *};
 use onemac_rules::{
@@ -7,7 +7,7 @@ use onemac_rules::{
 
 const PORT: u16 = 7946;
 
-/// As `agent/src/gossip/probe.rs` makes them, of both IP versions.
+/// Builds an IPv4 and an IPv6 probe the same way as `agent/src/gossip/probe.rs`.
 fn probes(port: u16) -> [Vec<u8>; 2] {
     let datagram = udp(port, port, &[0; 20]);
     let mut v4 = ip4(CLIENT4, VIP4, UDP, 0, &[&[1; 4][..], &datagram].concat());
@@ -21,7 +21,7 @@ fn probes(port: u16) -> [Vec<u8>; 2] {
 
 #[test]
 #[ignore = "needs root"]
-fn probes_of_other_hosts_pass_whatever_their_slice() {
+fn accepts_peer_probes_in_any_slice() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Foreign, true);
         for affinity in [Affinity::Client, Affinity::ClientPort] {
@@ -45,7 +45,7 @@ fn probes_of_other_hosts_pass_whatever_their_slice() {
 
 #[test]
 #[ignore = "needs root"]
-fn whose_probes_pass_changes_without_new_rules() {
+fn probe_senders_update_without_reinstall() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Foreign, true);
         let probes_of = |from: &[[u8; 6]]| {
@@ -62,11 +62,11 @@ fn whose_probes_pass_changes_without_new_rules() {
     });
 }
 
-/// A service that takes every port takes that of the probes too. A probe that a host has forwarded would not tell
-/// whether clients reach the host.
+/// A service that covers every port also covers the probe port. A forwarded probe would not show whether clients can
+/// reach the host.
 #[test]
 #[ignore = "needs root"]
-fn probes_stay_where_every_port_is_forwarded() {
+fn probes_stay_local_when_all_ports_are_forwarded() {
     let address = |address: &str| ServerPlace::Address {
         address: address.parse().unwrap(),
         port: None,
@@ -93,7 +93,7 @@ fn probes_stay_where_every_port_is_forwarded() {
             host.wanted.probes =
                 Some(Probes { port: PORT, hosts: [MacAddr(PROBE_MAC)].into(), traced: true });
             host.netfilter.install(&ruleset(&host.wanted)).unwrap();
-            // The frames have no real checksums, and conntrack would leave them alone for that.
+            // The frames have invalid checksums, which would make conntrack ignore them.
             std::fs::write("/proc/sys/net/netfilter/nf_conntrack_checksum", "0").unwrap();
             for frame in probes(PORT) {
                 assert_eq!(host.fate(&frame), In, "{method:?}: {frame:02x?}");

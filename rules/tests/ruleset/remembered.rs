@@ -1,14 +1,14 @@
-//! How long the rules remember TCP connections to real servers. Needs root.
+//! Tests how long the rules remember TCP connections to real servers. Requires root.
 
 use crate::common::{fate::*, frame::*, *};
 use onemac_rules::{
     Affinity, FORWARD_SLOTS, Forward, Forwarding, RealServer, ServerPlace, SliceState, ruleset,
 };
 
-/// Anybody can send single segments from any address: they must not fill the map for long.
+/// Anyone can send single segments from any address, so these must not occupy the map for long.
 #[test]
 #[ignore = "needs root"]
-fn a_connection_that_has_not_begun_is_forgotten_soon() {
+fn syn_only_connection_has_short_timeout() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Own, true);
         host.wanted.forwards = vec![Forward {

@@ -1,5 +1,6 @@
-//! Operators save the output of `nft list ruleset` to the boot file, our tables with it. At the next boot that file is
-//! loaded before there is an agent, and perhaps before there is the device. Needs root.
+//! Tests loading a saved ruleset. Operators save the output of `nft list ruleset`, including our tables, to the file
+//! that is loaded at boot. That happens before the agent starts, and possibly before the interface exists. Requires
+//! root.
 
 use crate::common::{fate::CLIENT4, frame::*, wire::*, *};
 use onemac_rules::{Lease, Wanted, netlink::Netfilter, ruleset};
@@ -7,7 +8,7 @@ use onemac_rules::{Lease, Wanted, netlink::Netfilter, ruleset};
 const FIREWALL: &str =
     "table inet host {\n\tchain in {\n\t\ttype filter hook input priority filter; policy drop;\n\t}\n}\n";
 
-/// The listing of a host that relays, with a firewall of its own.
+/// Returns the ruleset listing of a host that is relaying and has its own firewall.
 fn saved(lease: Option<Lease>) -> String {
     in_namespace(move || {
         let all = EACH.iter().enumerate().map(|(n, state)| (n as u32, *state)).collect();
@@ -23,7 +24,8 @@ fn is_loaded(name: &str) -> bool {
     run("nft", &["list", "tables"]).lines().any(|line| line.ends_with(name))
 }
 
-/// Whether chains may stand on devices that are not there: Linux 6.18 allows it, 6.1 and 6.12 do not. Upstream: 6.16.
+/// Whether chains can be attached to interfaces that do not exist yet. Linux 6.18 allows this, while 6.1 and 6.12 do
+/// not. It was added upstream in 6.16.
 fn devices_may_come_later() -> bool {
     let release = run("uname", &["-r"]);
     let mut numbers = release.split(['.', '-']).map(|n| n.trim().parse::<u32>().unwrap_or(0));
@@ -32,14 +34,14 @@ fn devices_may_come_later() -> bool {
 
 #[test]
 #[ignore = "needs root"]
-fn a_saved_ruleset_loads_where_the_device_is_and_accepts_nothing() {
-    // The lease is over by the time of the next boot, by both clocks.
+fn saved_ruleset_loads_and_accepts_no_vip_traffic() {
+    // By the next boot, both the timeout and the deadline of the lease have passed.
     let over = Lease { timeout: std::time::Duration::from_millis(1), deadline_unix_ns: 1 };
     let text = saved(Some(over));
     in_namespace(move || {
         nft_load(&text, &[]).unwrap();
         assert!(is_loaded("netdev onemac") && is_loaded("inet onemac") && is_loaded("inet host"));
-        // The lease is over: packets for a shared address stay out, in any state of their slice.
+        // The lease has expired, so packets for a VIP are dropped in every slice state.
         let wanted = both();
         let mut wire = Wire::new(&wanted);
         for n in 0..64 {
@@ -53,11 +55,11 @@ fn a_saved_ruleset_loads_where_the_device_is_and_accepts_nothing() {
     });
 }
 
-/// Only the hooks of the chains name the device. Kernels before 6.16 want it there for those; docs/ruleset.md says what
-/// to do about that.
+/// Only the chains' hooks refer to the interface. Kernels before 6.16 require it to exist, and docs/ruleset.md
+/// describes the workaround.
 #[test]
 #[ignore = "needs root"]
-fn a_saved_ruleset_loads_without_the_device() {
+fn saved_ruleset_loads_without_the_interface() {
     let text = saved(None);
     onemac_testkit::Netns::new().unwrap().run(|| match nft_load(&text, &[]) {
         Ok(_) => assert!(is_loaded("inet host") && is_loaded("netdev onemac")),
@@ -69,10 +71,11 @@ fn a_saved_ruleset_loads_without_the_device() {
     });
 }
 
-/// nft lists some of the text in other words, whose types must still fit the sets and maps that they meet.
+/// nft lists some expressions differently from how we write them, and their types must still match the sets and maps
+/// that they are used with.
 #[test]
 #[ignore = "needs root"]
-fn what_nft_lists_it_loads_again() {
+fn nft_listing_round_trips() {
     for (name, wanted) in golden_cases() {
         in_namespace(move || {
             let wanted = Wanted { lease: None, second_mask: false, ..wanted };

@@ -1,4 +1,4 @@
-//! Several services by port, each with slices of its own. Needs root.
+//! Tests several port-based services, each with its own slices. Requires root.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -10,7 +10,7 @@ const CLIENT6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 7);
 const ROUTER4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 const ROUTER6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, 0, 0, 1);
 
-/// Every frame, and the service that it belongs to.
+/// Returns all test frames, each with the service that it belongs to.
 fn frames() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let mut frames = Vec::new();
     let mut add = |service, what, kind, packet: Vec<u8>| {
@@ -31,7 +31,7 @@ fn frames() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         let mut with_options = ip4(CLIENT4, VIP4, protocol, 0, &[&[1, 1, 1, 0][..], &ports].concat());
         with_options[0] = 0x46;
         add(service, "with options", ETH_IP, with_options);
-        // A hop-by-hop header of eight bytes: a padding option of six.
+        // An 8-byte hop-by-hop header that holds a 6-byte padding option.
         let behind = [&[protocol, 0, 1, 4, 0, 0, 0, 0], &ports[..]].concat();
         add(service, "behind another header", ETH_IP6, ip6(CLIENT6, VIP6, 0, &behind));
 
@@ -56,7 +56,7 @@ fn frames() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     }
     add("default", "echo", ETH_IP, icmp4(CLIENT4, 8, &[0; 40]));
     add("default", "echo", ETH_IP6, icmp6(CLIENT6, 128, &[0; 40]));
-    // The bytes in place of a port are a service's port.
+    // The bytes where the port would be match a service's port.
     add("default", "another protocol", ETH_IP, ip4(CLIENT4, VIP4, 47, 0, &udp(6000, 53, &[0; 20])));
     let who_has = ethernet(BROADCAST, PROBE_MAC, ETH_ARP, &arp(1, (PROBE_MAC, CLIENT4), VIP4));
     let question = ip6(CLIENT6, GROUP, ICMP6, &neighbour(135, VIP6, 1, PROBE_MAC));
@@ -102,7 +102,7 @@ fn every_packet_belongs_to_one_service() {
 
 #[test]
 #[ignore = "needs root"]
-fn what_is_relayed_is_counted_for_its_service() {
+fn relayed_packets_are_counted_per_service() {
     in_namespace(|| {
         let relaying = all(SliceState::Relaying(PROBE_MAC.into()));
         let services = services().into_iter().map(relaying).collect();
@@ -119,10 +119,10 @@ fn what_is_relayed_is_counted_for_its_service() {
     });
 }
 
-/// One port, and the address tells the service.
+/// Services share a port, so the VIP determines the service.
 #[test]
 #[ignore = "needs root"]
-fn a_port_may_be_another_services_at_another_address() {
+fn services_can_share_a_port_on_different_vips() {
     let address = |text: &str| text.parse::<std::net::IpAddr>().unwrap();
     let mut frames = Vec::new();
     for (vip, port, protocol, service) in [
@@ -173,7 +173,7 @@ fn a_port_may_be_another_services_at_another_address() {
     }
 }
 
-/// Services change hands one by one, and are read back one by one.
+/// Changes the slices of one service at a time, and reads each service back.
 #[test]
 #[ignore = "needs root"]
 fn services_change_independently() {
@@ -191,7 +191,7 @@ fn services_change_independently() {
             netfilter.change(&serving(&wanted, now), &serving(&wanted, to.clone())).unwrap();
             now = to;
             let found = netfilter.read_back().unwrap().unwrap();
-            // Without connections to follow there are fewer slice states.
+            // Untracked services have fewer slice states.
             for service in &now {
                 let held = &found.services[&service.name];
                 let wanted = service.slices.iter().filter_map(|(n, state)| match state {
@@ -217,7 +217,7 @@ fn services_change_independently() {
 /// Each service relays to its own new owner.
 #[test]
 #[ignore = "needs root"]
-fn services_are_relayed_apart() {
+fn services_are_relayed_independently() {
     in_namespace(|| {
         let other = onemac_rules::MacAddr([0x52, 0x54, 0, 0x12, 0x34, 0x98]);
         let mut services = services();
@@ -245,7 +245,7 @@ fn services_are_relayed_apart() {
             (for_cluster(ETH_IP6, &tcp6(CLIENT6, (6000, 443), SYN, &[])), (2, 2)),
         ] {
             assert!(!wire.passes_in(&frame), "{frame:02x?}");
-            // Relayed frames wait at the far end before this one.
+            // The relayed frames reach the far end before this sentinel does.
             wire.send_and_wait(Way::Out, &ethernet(BROADCAST, SENTINEL_MAC, ETH_TEST, &[0; 46]));
             assert_eq!((counted("dns"), counted("web")), expected, "{frame:02x?}");
         }

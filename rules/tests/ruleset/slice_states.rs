@@ -1,9 +1,9 @@
-//! Fates of packets in each state of their slice, from the wire to behind conntrack. Needs root.
+//! Tests what happens to packets in each slice state, from ingress until after conntrack. Requires root.
 
 use crate::common::{fate::*, frame::*, *};
 use onemac_rules::{Lease, Service, SliceState, Wanted, netlink::Netfilter, ruleset};
 
-/// Sends every kind of packet and compares its fate with the expected one.
+/// Sends every kind of packet and checks its outcome.
 fn expect(state: SliceState, tracked: bool, expected: &'static [(&str, Fate, Fate)]) {
     in_namespace(move || {
         let mut host = Host::new(state, tracked);
@@ -33,12 +33,13 @@ fn expect(state: SliceState, tracked: bool, expected: &'static [(&str, Fate, Fat
     });
 }
 
-/// Kind of packet, its fate if it comes directly, and if it is sent to this host's own MAC address.
+/// The kind of packet, its outcome when it arrives directly, and its outcome when it is sent to this host's own MAC
+/// address.
 type Expected = &'static [(&'static str, Fate, Fate)];
 
 #[test]
 #[ignore = "needs root"]
-fn own_takes_everything() {
+fn own_accepts_everything() {
     const ALL: Expected = &[
         ("opening", In, In),
         ("opening again", In, In),
@@ -52,14 +53,14 @@ fn own_takes_everything() {
     ];
     expect(SliceState::Own, true, ALL);
     expect(SliceState::Own, false, ALL);
-    // Without connections to follow these states are the same.
+    // Without connection tracking, these states behave like `Own`.
     expect(SliceState::Shared, false, ALL);
     expect(SliceState::Heir, false, ALL);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn foreign_takes_nothing() {
+fn foreign_drops_everything() {
     const NOTHING: Expected = &[
         ("opening", Dropped, Dropped),
         ("opening again", Dropped, Dropped),
@@ -77,7 +78,7 @@ fn foreign_takes_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn shared_leaves_strange_connections_in_peace() {
+fn shared_drops_unknown_connections() {
     expect(
         SliceState::Shared,
         true,
@@ -97,7 +98,7 @@ fn shared_leaves_strange_connections_in_peace() {
 
 #[test]
 #[ignore = "needs root"]
-fn heir_leaves_in_peace_what_lives_elsewhere_and_nothing_else() {
+fn successor_drops_only_remote_connections() {
     expect(
         SliceState::Heir,
         true,
@@ -119,7 +120,7 @@ fn heir_leaves_in_peace_what_lives_elsewhere_and_nothing_else() {
 
 #[test]
 #[ignore = "needs root"]
-fn taking_takes_what_comes_by_itself_and_relayed() {
+fn taking_accepts_direct_and_relayed_packets() {
     expect(
         SliceState::Taking,
         true,
@@ -149,7 +150,7 @@ fn taking_takes_what_comes_by_itself_and_relayed() {
 
 #[test]
 #[ignore = "needs root"]
-fn moving_keeps_what_lives_here() {
+fn moving_accepts_only_local_connections() {
     expect(
         SliceState::Moving,
         true,
@@ -168,7 +169,7 @@ fn moving_keeps_what_lives_here() {
 
 #[test]
 #[ignore = "needs root"]
-fn relaying_keeps_what_lives_here_and_sends_on_what_may_be_new() {
+fn relaying_keeps_local_connections_and_relays_new_flows() {
     expect(
         SliceState::Relaying(PEER),
         true,
@@ -198,7 +199,7 @@ fn relaying_keeps_what_lives_here_and_sends_on_what_may_be_new() {
 
 #[test]
 #[ignore = "needs root"]
-fn incoming_takes_what_is_relayed() {
+fn incoming_accepts_relayed_packets() {
     expect(
         SliceState::Incoming,
         true,
@@ -220,11 +221,11 @@ fn incoming_takes_what_is_relayed() {
     );
 }
 
-/// A question for the address, and the later fragment of a TCP segment: seen on the device, since neither
-/// gets to where packets are looked for.
+/// ARP requests, neighbour solicitations and non-initial TCP fragments are observed on the interface, because they
+/// never reach the usual observation point.
 #[test]
 #[ignore = "needs root"]
-fn questions_and_fragments() {
+fn handles_arp_nd_and_fragments_in_each_state() {
     let cases = [
         (SliceState::Foreign, Dropped, Dropped),
         (SliceState::Own, In, In),
@@ -240,13 +241,13 @@ fn questions_and_fragments() {
             let mut host = Host::new(state, true);
             let who_has = ethernet(BROADCAST, PROBE_MAC, ETH_ARP, &arp(1, (PROBE_MAC, CLIENT4), VIP4));
             assert_eq!(host.passes(&who_has), answered, "{state:?}");
-            // Again at once, as some do: not a copy of the first.
+            // Some clients repeat the request immediately. It must not be treated as a duplicate.
             assert_eq!(host.passes(&who_has), answered, "{state:?}");
             let solicit = ip6(CLIENT6, GROUP, ICMP6, &neighbour(135, VIP6, 1, PROBE_MAC));
             let solicit = ethernet(GROUP_MAC, PROBE_MAC, ETH_IP6, &solicit);
             assert_eq!(host.passes(&solicit), answered, "{state:?}");
             assert_eq!(host.passes(&solicit), answered, "{state:?}");
-            // Any byte in place of the flags.
+            // The byte where the flags would be must not matter.
             for byte in [0, SYN, ACK] {
                 let piece = ip4(CLIENT4, VIP4, TCP, 0x0004, &[byte; 24]);
                 assert_eq!(host.passes(&flooded(ETH_IP, &piece)), fragment, "{state:?} {byte:#x}");
@@ -255,10 +256,11 @@ fn questions_and_fragments() {
     }
 }
 
-/// The kernel gives broadcasts to a macvlan device by a worker, which may wait for a busy host's processors.
+/// The kernel passes broadcasts to a macvlan interface through a worker, which may have to wait for a CPU on a busy
+/// host.
 #[test]
 #[ignore = "needs root"]
-fn questions_reach_the_shared_device_at_once() {
+fn arp_and_nd_reach_macvlan_as_unicast() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Own, true);
         let rule = "meta pkttype host counter comment \"asked\"";
@@ -286,8 +288,8 @@ fn questions_reach_the_shared_device_at_once() {
     });
 }
 
-/// A segment in two fragments shares the fate of the first, whichever comes first, and with any bytes in the second in
-/// place of ports and flags.
+/// The first fragment decides the outcome of a fragmented segment, regardless of the order of arrival and of the bytes
+/// that the second has where the ports and flags would be.
 #[test]
 #[ignore = "needs root"]
 fn fragments_of_a_segment_stay_together() {
@@ -331,10 +333,10 @@ fn fragments_of_a_segment_stay_together() {
     }
 }
 
-/// No lease, no service: in no state does anything pass, in or on.
+/// Without a lease, nothing is accepted or relayed in any slice state.
 #[test]
 #[ignore = "needs root"]
-fn without_a_lease_nothing_passes_in_any_slice_state() {
+fn all_slice_states_drop_without_a_lease() {
     for state in EACH {
         for tracked in [true, false] {
             in_namespace(move || {
@@ -363,7 +365,7 @@ fn without_a_lease_nothing_passes_in_any_slice_state() {
     }
 }
 
-/// A datagram for a tracked service, and its answer, leave no trace in conntrack.
+/// A datagram for a tracked service and its reply create no conntrack entries.
 #[test]
 #[ignore = "needs root"]
 fn datagrams_are_not_tracked() {
@@ -391,7 +393,7 @@ fn datagrams_are_not_tracked() {
     });
 }
 
-/// An agent that takes over from one that was killed finds everything as it was left.
+/// An agent that takes over from one that was killed can read back the complete state.
 #[test]
 #[ignore = "needs root"]
 fn slice_states_are_read_back() {

@@ -1,4 +1,4 @@
-//! The text form: golden files, and nft's own opinion of it.
+//! Tests the text form of the ruleset against golden files and the documentation.
 
 use std::{fs, path::PathBuf};
 
@@ -11,7 +11,7 @@ fn golden(name: &str) -> PathBuf {
 
 /// docs/reference/sysctls.md explains every setting.
 #[test]
-fn the_documentation_names_every_sysctl() {
+fn every_sysctl_is_documented() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/sysctls.md");
     let page = fs::read_to_string(path).unwrap();
     for (v4, v6) in [(true, true), (true, false)] {
@@ -24,7 +24,7 @@ fn the_documentation_names_every_sysctl() {
 
 /// `ONEMAC_GOLDEN=write cargo test -p onemac-rules --test ruleset text` rewrites the files.
 #[test]
-fn the_text_is_as_kept() {
+fn text_matches_golden_files() {
     for (name, wanted) in golden_cases() {
         let text = ruleset(&wanted).to_nft();
         let path = golden(name);

@@ -1,4 +1,5 @@
-//! The rules that are read back are compared with the wanted ones: every kind of tampering is seen and named. Needs root.
+//! Tests that comparing the installed rules with the desired ones detects and describes every kind of tampering.
+//! Requires root.
 
 use crate::common::*;
 use onemac_rules::{
@@ -7,10 +8,10 @@ use onemac_rules::{
     ruleset,
 };
 
-/// Each kind of tampering, and the one difference that tells of it.
+/// Each kind of tampering is reported as exactly one difference.
 #[test]
 #[ignore = "needs root"]
-fn verification_sees_each_kind_of_tampering() {
+fn verification_detects_each_kind_of_tampering() {
     in_namespace(|| {
         let rules = ruleset(&onemac_rules::Wanted { just_moved: true, ..both() });
         let mut netfilter = Netfilter::open().unwrap();
@@ -119,7 +120,7 @@ fn delete_rule(number: usize) -> String {
     format!("delete rule number {number}")
 }
 
-/// The handle of a rule of the ingress chain, counted from zero.
+/// Returns the handle of the ingress chain's rule with this zero-based index.
 fn rule_handle(number: usize) -> String {
     let text = run("nft", &["-a", "list", "chain", "netdev", "onemac", "ingress"]);
     let handles: Vec<&str> = text
@@ -130,7 +131,7 @@ fn rule_handle(number: usize) -> String {
     handles[number].to_owned()
 }
 
-/// A flushed chain loses all its rules, and each is named with its number.
+/// Every rule missing from a flushed chain is reported with its number.
 #[test]
 #[ignore = "needs root"]
 fn verification_names_every_rule_of_a_flushed_chain() {
@@ -149,10 +150,10 @@ fn verification_names_every_rule_of_a_flushed_chain() {
     });
 }
 
-/// A parameter that was changed in place: another seed, device, size.
+/// Detects a change to a single parameter, such as the seed, the interface or a size.
 #[test]
 #[ignore = "needs root"]
-fn verification_compares_to_the_last_parameter() {
+fn verification_detects_any_parameter_change() {
     in_namespace(|| {
         run("ip", &["link", "set", "far", "up"]);
         let mut netfilter = Netfilter::open().unwrap();
