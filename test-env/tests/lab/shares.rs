@@ -1,4 +1,4 @@
-//! Shares of the hosts: every query gets one answer, from the host that owns the client.
+//! Tests load distribution. Every query gets exactly one reply, from the host that owns the client.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ fn every_query_is_answered_once_by_udp_and_tcp_v4_and_v6() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn so_it_is_by_a_group_address() -> Result<()> {
+fn every_query_is_answered_once_in_multicast_modes() -> Result<()> {
     addr::GROUP_MODES.into_iter().try_for_each(answered_once)
 }
 
@@ -28,12 +28,13 @@ fn answered_once(link: &str) -> Result<()> {
     udp.ensure_once("UDP")?;
     let tcp = prober.tcp()?;
     tcp.ensure_once("TCP")?;
-    // A client has the same server over every protocol.
+    // A client reaches the same host over every protocol.
     for client in prober.clients() {
         assert_eq!(udp.server_of(*client), tcp.server_of(*client), "{client}");
     }
     assert_eq!(udp.shares().len(), 4, "somebody serves nobody: {:?}", udp.shares());
-    // The wire shows it too: one host accepted each connection, for there is one initial sequence number.
+    // The capture confirms that only one host accepted each connection, because each has a single initial sequence
+    // number.
     let mut accepted: BTreeMap<(IpAddr, u16), BTreeSet<u32>> = BTreeMap::new();
     for frame in tap.stop()?.iter().filter(|frame| !frame.outgoing) {
         if let (Some((53, port, flags, sequence)), Some((_, client))) =
@@ -51,9 +52,9 @@ fn answered_once(link: &str) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn hosts_have_their_quota_of_slices_and_serve_the_clients_of_these() -> Result<()> {
+fn slices_and_clients_follow_host_weights() -> Result<()> {
     let mut plan = Plan::hosts(3);
-    // 1024 slices at 3 : 2 : 0 are 614.4 and 409.6, so 614 and 410 by largest remainder.
+    // Splitting 1024 slices 3:2:0 gives 614.4 and 409.6, which the largest remainder method rounds to 614 and 410.
     for (member, weight) in plan.definition.hosts.iter_mut().zip([3, 2, 0]) {
         member.weight = weight;
     }
@@ -80,7 +81,8 @@ fn hosts_have_their_quota_of_slices_and_serve_the_clients_of_these() -> Result<(
     log.ensure_once("UDP")?;
     let shares = log.shares();
     assert!(!shares.contains_key("h3"), "a host of weight 0 serves: {shares:?}");
-    // Of 1000 clients 60 % are expected at h1: standard deviation 15.5, so 8 of them lie within ±124.
+    // h1 is expected to get 60 % of the 1000 clients. The standard deviation is 15.5, so ±124 allows eight standard
+    // deviations.
     let (v4, v6) = shares["h1"];
     assert!((476..=724).contains(&(v4 + v6)), "{shares:?}");
     Ok(())
@@ -88,7 +90,7 @@ fn hosts_have_their_quota_of_slices_and_serve_the_clients_of_these() -> Result<(
 
 #[test]
 #[ignore = "needs root"]
-fn owner_tells_who_answers() -> Result<()> {
+fn owner_command_reports_serving_host() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     let prober = Prober::new(lab.clients(), 12, 12);
     let log = prober.udp()?;

@@ -1,4 +1,4 @@
-//! The scripts for hours of work are in working order.
+//! Smoke test for the soak test, which normally runs for hours.
 
 use std::process::Command;
 
@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 
 #[test]
 #[ignore = "needs root"]
-fn nothing_grows_in_a_short_run() -> Result<()> {
+fn short_soak_run_finds_no_leaks() -> Result<()> {
     let ended = Command::new(env!("CARGO_BIN_EXE_onemac-lab")).args(["soak", "--quick"]).output()?;
     let [results, errors] = [&ended.stdout, &ended.stderr].map(|text| String::from_utf8_lossy(text));
     ensure!(ended.status.success(), "{results}\n{errors}");

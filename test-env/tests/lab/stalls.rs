@@ -1,4 +1,4 @@
-//! The agent's surroundings stall, flood or are broken: the loop goes on.
+//! Tests that the agent's event loop keeps running when its environment stalls, floods it or is broken.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
@@ -19,10 +19,10 @@ use onemac_test_env::{Host, Lab, Plan, Surroundings, addr, neighbour_v4};
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Duration of a stall, longer than the lease of a lab here.
+/// Duration of a stall. It is longer than the lease used in these tests.
 const A_WHILE: Duration = Duration::from_secs(5);
 
-/// Returns the warnings of a host's status, each in one line.
+/// Returns the warnings in a host's status, each formatted as a single line.
 fn warnings(host: &Host) -> Result<Vec<String>> {
     let status = host.status()?;
     let warnings = status["warnings"].as_array().context("no warnings")?;
@@ -38,12 +38,13 @@ fn wait_for_warning(lab: &Lab, host: &Host, words: &str) -> Result<()> {
     .map(drop)
 }
 
-/// Returns a plan whose hosts survive a standstill of a second or two.
+/// Returns a plan with a lease long enough to survive a stall of a second or two.
 fn patient(hosts: u8) -> Plan {
     Plan::hosts(hosts).lease("3s")
 }
 
-/// Returns the incarnations of all hosts: one whose lease runs out, or that does not run for that long, begins another.
+/// Returns the incarnations of all hosts. A host starts a new one if its lease expires or its agent stalls for that
+/// long.
 fn lives(lab: &Lab) -> Result<Vec<u64>> {
     lab.hosts().iter().map(Host::incarnation).collect()
 }
@@ -69,18 +70,18 @@ fn with(environment: &[(&str, &str)]) -> Surroundings {
 
 #[test]
 #[ignore = "needs root"]
-fn a_reader_of_the_log_that_stalls_holds_nobody_up() -> Result<()> {
+fn stalled_log_reader_does_not_block_agent() -> Result<()> {
     let lab = Lab::build(&patient(2))?;
     let host = lab.host(1);
     let (mut log, errors) = std::io::pipe()?;
     lab.host(2).start_agent()?;
-    // The agent logs thousands of lines a second without a reader.
+    // With trace logging, the agent writes thousands of lines per second that nothing reads.
     host.start_agent_in(Surroundings { errors: Some(errors.into()), ..with(&[("ONEMAC_LOG", "trace")]) })?;
     lab.wait_settled()?;
     wait_for_warning(&lab, host, "is dropping log lines")?;
     ensure_all_go_on(&lab)?;
 
-    // A reader returns, and learns of the loss.
+    // When a reader resumes, the log reports that lines were dropped.
     let stop = AtomicBool::new(false);
     scope(|scope| {
         let reader = scope.spawn(|| -> Result<String> {
@@ -101,7 +102,7 @@ fn a_reader_of_the_log_that_stalls_holds_nobody_up() -> Result<()> {
         Ok(())
     })?;
 
-    // The reader stops again: neither the last lines nor the hand-over wait for it.
+    // The reader stops again. Neither the final log lines nor the handover may block on it.
     wait_for_warning(&lab, host, "is dropping log lines")?;
     let status = host.stop_agent()?;
     ensure!(status.success(), "it ended with {status}");
@@ -110,7 +111,7 @@ fn a_reader_of_the_log_that_stalls_holds_nobody_up() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_reader_of_the_log_that_has_gone_ends_nobody() -> Result<()> {
+fn closed_log_pipe_does_not_kill_agent() -> Result<()> {
     let lab = Lab::build(&patient(2))?;
     let (log, errors) = std::io::pipe()?;
     lab.host(2).start_agent()?;
@@ -118,7 +119,7 @@ fn a_reader_of_the_log_that_has_gone_ends_nobody() -> Result<()> {
     host.start_agent_in(Surroundings { errors: Some(errors.into()), ..Surroundings::default() })?;
     lab.wait_settled()?;
     drop(log);
-    // Causes some lines for the log.
+    // Stop the peer to make the agent log something.
     lab.host(2).stop_agent()?;
     wait_for_warning(&lab, host, "is dropping log lines")?;
     lab.host(2).start_agent()?;
@@ -126,7 +127,7 @@ fn a_reader_of_the_log_that_has_gone_ends_nobody() -> Result<()> {
     ensure_all_go_on(&lab)
 }
 
-/// Returns all messages that wait in a socket.
+/// Returns all messages queued on a socket.
 fn messages(systemd: &UnixDatagram) -> Result<Vec<String>> {
     let mut buffer = [0; 4096];
     let mut messages = Vec::new();
@@ -139,7 +140,7 @@ fn messages(systemd: &UnixDatagram) -> Result<Vec<String>> {
     }
 }
 
-/// Fills a socket completely, with messages that mean nothing to systemd.
+/// Fills a socket's receive queue with messages that systemd would ignore.
 fn fill(path: &Path) -> Result<()> {
     let sender = UnixDatagram::unbound()?;
     sender.set_nonblocking(true)?;
@@ -154,7 +155,7 @@ fn fill(path: &Path) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_systemd_that_stalls_holds_nobody_up_and_is_told_little() -> Result<()> {
+fn systemd_notifications_are_nonblocking_and_rate_limited() -> Result<()> {
     let lab = Lab::build(&patient(2))?;
     let host = lab.host(1);
     let path = lab.dir().join("notify");
@@ -167,7 +168,7 @@ fn a_systemd_that_stalls_holds_nobody_up_and_is_told_little() -> Result<()> {
     lab.wait_settled()?;
     ensure_all_go_on(&lab)?;
 
-    // The messages that found no room come now.
+    // The notifications that did not fit in the queue are delivered now.
     let mut heard = String::new();
     lab.wait_until("systemd to hear of it", PATIENCE, || {
         heard += &messages(&systemd)?.concat();
@@ -177,7 +178,7 @@ fn a_systemd_that_stalls_holds_nobody_up_and_is_told_little() -> Result<()> {
     })?;
     ensure!(heard.matches("READY=1\n").count() == 1, "{heard}");
 
-    // At rest there is a beat every second, a third of the watchdog's three.
+    // An idle agent pings the watchdog once per second, which is a third of the three-second timeout.
     let (began, mut count, mut beats) = (Instant::now(), 0, 0);
     lab.wait_until("five beats", PATIENCE, || {
         let heard = messages(&systemd)?;
@@ -197,13 +198,13 @@ fn a_systemd_that_stalls_holds_nobody_up_and_is_told_little() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_recording_to_a_disk_that_stalls_ends_and_holds_nobody_up() -> Result<()> {
+fn stalled_disk_stops_recording_without_blocking_agent() -> Result<()> {
     let mut plan = patient(3);
-    // A short heartbeat causes many inputs in little time.
+    // A short heartbeat interval generates many inputs quickly.
     plan.definition.heartbeat = Some("20ms".into());
     let lab = Lab::build(&plan)?;
     let host = lab.host(1);
-    // A named pipe stalls like a disk, although it is opened like a file.
+    // A named pipe can be opened like a file, and blocks writes like a stalled disk.
     let path = lab.dir().join("recording");
     nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU)?;
     let _reader = File::options().read(true).write(true).open(&path)?;
@@ -212,7 +213,7 @@ fn a_recording_to_a_disk_that_stalls_ends_and_holds_nobody_up() -> Result<()> {
     let arguments = vec!["--record".into(), path.into()];
     host.start_agent_in(Surroundings { arguments, ..Surroundings::default() })?;
     lab.wait_settled()?;
-    // The agent records more inputs than may wait for a disk.
+    // The agent records more inputs than its write queue can hold.
     wait_for_warning(&lab, host, "the disk is too slow")?;
     ensure_all_go_on(&lab)?;
     let status = host.stop_agent()?;
@@ -222,7 +223,7 @@ fn a_recording_to_a_disk_that_stalls_ends_and_holds_nobody_up() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn the_agents_memory_is_locked() -> Result<()> {
+fn agent_memory_is_locked() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
     host.start_agent()?;
@@ -241,10 +242,10 @@ fn the_agents_memory_is_locked() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn without_a_limit_for_locked_memory_it_runs_and_says_so() -> Result<()> {
+fn runs_with_warning_when_memory_cannot_be_locked() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
-    // As under a unit that does not allow locked memory: a limit, and no right to change it.
+    // Simulate a systemd unit that does not allow locked memory, with a low limit and no capability to raise it.
     let mut command = host.netns().command("prlimit");
     command.args(["--memlock=65536:65536", "setpriv", "--bounding-set=-ipc_lock,-sys_resource"]);
     command.args(["--inh-caps=-ipc_lock,-sys_resource"]).arg(host.program()?);
@@ -259,7 +260,7 @@ fn without_a_limit_for_locked_memory_it_runs_and_says_so() -> Result<()> {
 fn another_user_cannot_take_the_lock() -> Result<()> {
     let lab = Lab::build(&patient(1))?;
     let host = lab.host(1);
-    // Any user can take an abstract name, so the agent must not depend on one.
+    // Any user can bind an abstract socket name, so the agent must not depend on one.
     let _squatter = host
         .netns()
         .within(|| Ok(UnixListener::bind_addr(&SocketAddr::from_abstract_name("onemac/agent")?)?))?;
@@ -271,7 +272,7 @@ fn another_user_cannot_take_the_lock() -> Result<()> {
         let status = command.args(nobody).args(["sh", "-c", attempt]).stderr(Stdio::null()).status()?;
         ensure!(!status.success(), "nobody could {attempt}");
     }
-    // Two agents exclude each other, wherever their run directories are.
+    // A second agent is rejected even if it uses a different run directory.
     let other = lab.dir().join("other");
     fs::create_dir_all(&other)?;
     let mut second = host.netns().command("timeout");
@@ -284,7 +285,7 @@ fn another_user_cannot_take_the_lock() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn an_empty_file_of_former_settings_blocks_no_start() -> Result<()> {
+fn corrupt_sysctl_backup_does_not_block_startup() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
     host.start_agent()?;
@@ -292,7 +293,7 @@ fn an_empty_file_of_former_settings_blocks_no_start() -> Result<()> {
     host.kill_agent();
     let file = host.run_dir().join("sysctls.json");
     ensure!(file.exists(), "there are no former settings");
-    // As a full disk or a power cut leaves the file.
+    // A full disk or a power failure can leave the file empty or truncated.
     for broken in ["", "{ \"boot\": \"7"] {
         fs::write(&file, broken)?;
         host.start_agent()?;
@@ -309,7 +310,7 @@ fn an_empty_file_of_former_settings_blocks_no_start() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn reports_larger_than_a_frame_arrive_on_the_service_wire() -> Result<()> {
+fn oversized_reports_arrive_over_service_network() -> Result<()> {
     let mut plan = Plan::hosts(3);
     plan.definition.slices = 4096;
     let service = |n: u16| format!("  - {{ name: service-{n}, ports: [{}], protocols: [udp] }}\n", 1000 + n);
@@ -317,7 +318,7 @@ fn reports_larger_than_a_frame_arrive_on_the_service_wire() -> Result<()> {
     let lab = Lab::build(&plan)?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    // Longer than the age limit below, so that frames of the start do not count.
+    // Wait longer than the age limit below, so that frames sent during startup do not count.
     sleep(A_WHILE);
     lab.wait_until("frames of all hosts at all hosts", PATIENCE, || {
         for host in lab.hosts() {
@@ -335,7 +336,7 @@ fn reports_larger_than_a_frame_arrive_on_the_service_wire() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn what_goes_to_a_hosts_own_mac_is_answered_by_the_owner_alone() -> Result<()> {
+fn only_owner_replies_to_packets_sent_to_host_mac() -> Result<()> {
     const PORT: u16 = 9000;
     let lab = Lab::build(&patient(3))?;
     let _servers = lab.hosts().iter().map(|host| host.start_server(PORT)).collect::<Result<Vec<_>>>()?;
@@ -353,7 +354,7 @@ fn what_goes_to_a_hosts_own_mac_is_answered_by_the_owner_alone() -> Result<()> {
             let to = (addr::VIP4.into(), PORT);
             wire.send(&udp_datagram(us, mac(&host.mac()), (client.into(), port), to, b"whose?"))?;
         }
-        // Only the owner answers: another answer would be there before its next one.
+        // Only the owner may reply. A reply from another host would arrive before the owner's next one.
         let mut buffer = [0; 64];
         for round in ["to the own MAC addresses", "as a client does"] {
             socket.set_read_timeout(Some(PATIENCE))?;
@@ -372,7 +373,7 @@ fn what_goes_to_a_hosts_own_mac_is_answered_by_the_owner_alone() -> Result<()> {
     Ok(())
 }
 
-/// Counts the inputs in a recording: entries of `length (4, little endian) | bytes`.
+/// Counts the inputs in a recording. Each entry is a 4-byte little-endian length followed by that many bytes.
 fn entries(recording: &Path) -> Result<usize> {
     let bytes = fs::read(recording)?;
     let (mut rest, mut count) = (bytes.as_slice(), 0);
@@ -389,7 +390,7 @@ fn frames_sent(host: &Host) -> Result<usize> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_flood_that_anybody_can_send_costs_no_lease() -> Result<()> {
+fn unauthenticated_flood_does_not_expire_lease() -> Result<()> {
     const LOAD: Load = Load { v4: 20, v6: 20, every: Duration::from_millis(100) };
     let lab = Lab::build(&patient(3))?;
     lab.start_responders()?;
@@ -414,7 +415,7 @@ fn a_flood_that_anybody_can_send_costs_no_lease() -> Result<()> {
         let flood = Flood::start(lab.neighbour(), kind.frames, 50_000)?;
         let until = Instant::now() + A_WHILE;
         while Instant::now() < until {
-            // The flood does not reach the other hosts; only the machine can delay them.
+            // The flood does not reach the other hosts, so only the test machine itself can delay them.
             let now = host.incarnation().with_context(|| kind.name)?;
             ensure!(now == before, "{}: the host began anew\n{}", kind.name, host.agent_log(20));
             sleep(Duration::from_millis(100));
@@ -424,7 +425,7 @@ fn a_flood_that_anybody_can_send_costs_no_lease() -> Result<()> {
             "{}, {rate} a second: (inputs, frames sent) a second {busy:?}, without it {calm:?}",
             kind.name
         );
-        // Greetings have a limit of their own, 50 a second.
+        // Greetings have their own rate limit of 50 per second.
         let little = busy.0 < calm.0 * 2.0 + 20.0 && busy.1 < calm.1 * 2.0 + 100.0;
         ensure!(little, "{}: (inputs, frames sent) a second are {busy:?}, without it {calm:?}", kind.name);
         lab.wait_settled().context(kind.name)?;

@@ -1,4 +1,4 @@
-//! The cluster MAC on the wire: many frames go to it, and none comes from it.
+//! Tests that the cluster MAC appears on the network only as a destination address, never as a source.
 
 use std::time::Duration;
 
@@ -7,10 +7,12 @@ use onemac_test_env::dns::Prober;
 use onemac_test_env::frames::{self, mac};
 use onemac_test_env::{Capture, Chatter, Host, Lab, Plan, addr};
 
-/// Makes the shared device of a host send: its own requests, and the listener reports of a device that comes up.
+/// Makes a host's VIP interface send frames: its own requests, and the multicast listener reports that are sent when an
+/// interface comes up.
 fn provoke(host: &Host) -> Result<()> {
     let netns = host.netns();
-    // The pings may go unanswered, for the reply belongs to the slice of the pinged machine: only the sending matters.
+    // The pings may get no reply, because the reply belongs to the pinged machine's slice. Only the sending matters
+    // here.
     for (source, target) in [("192.0.2.53", "192.0.2.1"), ("2001:db8:0:1::53", "2001:db8:0:1::1")] {
         let ping =
             format!("ping -n -c 1 -W 1 -I onemac0 {target}; ping -n -c 1 -W 1 -I {source} {target}; true");
@@ -22,14 +24,14 @@ fn provoke(host: &Host) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn no_frame_escapes_the_mask_in_the_moments_of_start_stop_and_take_over() -> Result<()> {
+fn cluster_mac_stays_masked_during_start_stop_and_takeover() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
     let mut switch = lab.switch().watch(lab.dir())?;
     let host = lab.host(1);
     let chatter = Chatter::start(host);
     let step = |what: &str, act: &dyn Fn() -> Result<()>| -> Result<()> {
         act()?;
-        // Every state lasts until some frames were sent in it.
+        // Stay in each state until some frames have been sent.
         let before = chatter.sent();
         lab.wait_until(&format!("frames are sent {what}"), Duration::from_secs(20), || {
             Ok(chatter.sent() > before + 20)
@@ -65,7 +67,7 @@ fn no_frame_escapes_the_mask_in_the_moments_of_start_stop_and_take_over() -> Res
 
 #[test]
 #[ignore = "needs root"]
-fn the_switch_never_learns_the_cluster_mac_whatever_happens_to_agents_and_devices() -> Result<()> {
+fn switch_never_learns_cluster_mac() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3))?;
     let mut switch = lab.switch().watch(lab.dir())?;
     let taps = lab
@@ -80,23 +82,23 @@ fn the_switch_never_learns_the_cluster_mac_whatever_happens_to_agents_and_device
     lab.wait_settled()?;
     lab.hosts().iter().try_for_each(provoke)?;
 
-    // An orderly stop and a new start.
+    // Stop the agent gracefully and start it again.
     lab.host(1).stop_agent()?;
     lab.wait_settled()?;
     lab.host(1).start_agent()?;
-    // A kill, a device that goes down and up meanwhile, and a take-over.
+    // Kill the agent, bounce the interface while it is gone, and let a new agent take over.
     lab.host(2).kill_agent();
     provoke(lab.host(2))?;
     lab.host(2).start_agent()?;
     lab.wait_settled()?;
-    // A kill and a clean.
+    // Kill the agent and run `clean`.
     lab.host(3).kill_agent();
     let clean = lab.host(3).onemac(&["clean"])?;
     ensure!(clean.code == 0, "{clean:?}");
     lab.host(3).start_agent()?;
     lab.wait_settled()?;
     lab.hosts().iter().try_for_each(provoke)?;
-    // The same for the card below.
+    // Also bounce the underlying NIC and toggle its promiscuous mode.
     lab.host(1).set_cable(false)?;
     lab.host(1).set_cable(true)?;
     lab.host(2).netns().ip("link set eth0 promisc on\nlink set eth0 promisc off")?;
@@ -112,7 +114,7 @@ fn the_switch_never_learns_the_cluster_mac_whatever_happens_to_agents_and_device
     );
     for (tap, host) in taps.into_iter().zip(lab.hosts()) {
         let name = host.name();
-        // Frames that come into the switch's port were sent by the host.
+        // Frames that enter the switch port were sent by the host.
         for frame in tap.stop()?.iter().filter(|frame| !frame.outgoing) {
             let from = frames::ends(&frame.data).map(|(source, _)| source);
             ensure!(
@@ -126,13 +128,13 @@ fn the_switch_never_learns_the_cluster_mac_whatever_happens_to_agents_and_device
 
 #[test]
 #[ignore = "needs root"]
-fn nobody_is_told_another_mac_for_a_shared_address() -> Result<()> {
+fn vips_are_advertised_only_with_cluster_mac() -> Result<()> {
     told("unicast")
 }
 
 #[test]
 #[ignore = "needs root"]
-fn nor_is_anybody_told_of_the_address_that_stands_for_a_groups() -> Result<()> {
+fn vip_interface_mac_stays_hidden_in_multicast_modes() -> Result<()> {
     addr::GROUP_MODES.into_iter().try_for_each(told)
 }
 
@@ -148,7 +150,7 @@ fn told(link: &str) -> Result<()> {
     lab.wait_settled()?;
     let prober = Prober::new(lab.clients(), 30, 30);
     prober.udp()?.ensure_once("UDP")?;
-    // While they answer, the hosts must ask for their router: each forgets it while it serves.
+    // Flush the neighbour caches, so that the hosts have to resolve their router in order to reply.
     for host in lab.hosts() {
         host.netns().ip("neigh flush all")?;
     }
@@ -156,7 +158,8 @@ fn told(link: &str) -> Result<()> {
     lab.hosts().iter().try_for_each(provoke)?;
 
     let cluster_mac = mac(addr::cluster_mac(link));
-    // No device can have a group address, so the shared ones have another, which must stay hidden.
+    // An interface cannot have a multicast MAC, so in those modes the VIP interface has a different address, which must
+    // never appear on the network.
     let own = lab.host(1).netns().run("ip", &["-br", "link", "show", "onemac0"])?;
     let hidden = own.split_whitespace().nth(2).map(mac).filter(|own| *own != cluster_mac);
     ensure!(hidden.is_some() == (link != "unicast"), "onemac0 has {own}");

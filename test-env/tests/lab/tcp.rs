@@ -1,5 +1,5 @@
-//! Tests of the judge of connections: on one host that simply has the shared addresses, without an agent, each possible fault is
-//! done to a connection, and the judge must see it.
+//! Tests the TCP connection checker. On a single host that has the VIPs but no agent, each possible fault is injected
+//! into a connection, and the checker must detect it.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -10,15 +10,15 @@ use anyhow::{Context, Result, ensure};
 use onemac_test_env::tcp::{Crowd, How, Load, Newcomers, PORT, Phase};
 use onemac_test_env::{Host, Lab, Plan, addr};
 
-/// Time limit, generous because other work may hold both processors.
+/// The timeout is generous because other work may occupy both CPUs.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Returns a load of few connections that soon count as stalled.
+/// Returns a load with few connections and a short stall timeout.
 fn load(connections: usize) -> Load {
     Load { addresses: 30, patience: Duration::from_millis(800), ..Load::of(connections) }
 }
 
-/// Builds a lab whose first host has the shared addresses without an agent.
+/// Builds a lab whose first host has the VIPs assigned directly, without an agent.
 fn plain() -> Result<Lab> {
     let lab = Lab::build(&Plan::hosts(1))?;
     give_addresses(lab.host(1))?;
@@ -42,7 +42,7 @@ fn wait_answers(lab: &Lab, crowd: &Crowd, each: u64) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_crowd_lives_and_ends_in_order() -> Result<()> {
+fn connections_stay_alive_and_close_cleanly() -> Result<()> {
     let lab = plain()?;
     lab.start_echoes()?;
     let load = Load { every: Duration::from_millis(20), ..load(200) };
@@ -54,7 +54,7 @@ fn a_crowd_lives_and_ends_in_order() -> Result<()> {
     assert_eq!(lab.host(1).echo_connections(), 200);
     let both = crowd.connections().iter().filter(|one| one.client.is_ipv4()).count();
     assert_eq!(both, 100);
-    // More bytes than the 256 numbers that one can tell apart have passed, and none was lost.
+    // More than 256 bytes were sent, so the one-byte sequence number has wrapped around, and none was lost.
     let report = crowd.close()?;
     ensure!(report.closed == 200 && report.alive == 0 && report.sent == report.answered, "{report}");
     Ok(())
@@ -76,7 +76,7 @@ fn connections_of_a_host_are_renewed() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_server_that_ends_or_resets_is_seen() -> Result<()> {
+fn detects_server_close_and_reset() -> Result<()> {
     for (reset, how) in [(false, How::Eof), (true, How::Reset)] {
         let lab = plain()?;
         let crowd = crowd(&lab, 40)?;
@@ -94,7 +94,7 @@ fn a_server_that_ends_or_resets_is_seen() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_silence_is_seen_and_measured_and_hurts_nobody() -> Result<()> {
+fn measures_outage_without_breaking_connections() -> Result<()> {
     let lab = plain()?;
     let crowd = crowd(&lab, 40)?;
     wait_answers(&lab, &crowd, 3)?;
@@ -107,7 +107,7 @@ fn a_silence_is_seen_and_measured_and_hurts_nobody() -> Result<()> {
     crowd.wait_unbroken("with the cable again", PATIENCE)?;
     let report = crowd.report();
     ensure!(report.alive == 40 && report.retransmitted >= 40, "{report}");
-    // The last answered byte may have been sent 100 ms before the cut, and not later.
+    // The last echoed byte may have been sent up to 100 ms before the cut, but not after it.
     let least = silent.saturating_sub(Duration::from_millis(200));
     for one in crowd.connections() {
         ensure!(one.longest_gap >= least.min(load(1).patience), "{one}, after {silent:?} of silence");
@@ -118,10 +118,10 @@ fn a_silence_is_seen_and_measured_and_hurts_nobody() -> Result<()> {
     Ok(())
 }
 
-/// No network loses or doubles bytes, but a server does that takes another one's place.
+/// The network never loses or duplicates bytes in a stream, but a server that takes over from another one can.
 #[test]
 #[ignore = "needs root"]
-fn a_lost_or_doubled_byte_is_seen() -> Result<()> {
+fn detects_lost_or_duplicated_byte() -> Result<()> {
     for doubled in [false, true] {
         let lab = plain()?;
         let vips: [IpAddr; 2] = [addr::VIP4.into(), addr::VIP6.into()];
@@ -142,7 +142,7 @@ fn a_lost_or_doubled_byte_is_seen() -> Result<()> {
     Ok(())
 }
 
-/// Echoes all bytes but the seventh, which it loses or doubles.
+/// Echoes all bytes except the seventh, which it drops or duplicates.
 fn cheat(mut stream: std::net::TcpStream, doubled: bool) -> std::io::Result<()> {
     stream.write_all(&[1])?;
     for turn in 1.. {
@@ -164,7 +164,7 @@ fn cheat(mut stream: std::net::TcpStream, doubled: bool) -> std::io::Result<()> 
 
 #[test]
 #[ignore = "needs root"]
-fn resets_are_timed_from_the_first_packet_after_healing() -> Result<()> {
+fn resets_are_timed_from_first_packet_after_recovery() -> Result<()> {
     let prompt = slowest_reset(false)?;
     let late = slowest_reset(true)?;
     ensure!(late > Duration::from_secs(1), "resets were held back, but the slowest came after {late:?}");
@@ -172,8 +172,8 @@ fn resets_are_timed_from_the_first_packet_after_healing() -> Result<()> {
     Ok(())
 }
 
-/// Returns the time of the slowest reset. A host, whose agent alone is the whole cluster, loses its power and comes back without
-/// its connections. With `hold_back`, resets are lost until all connections have sent something in vain.
+/// Returns the latency of the slowest reset after a single-host cluster loses power and comes back without its
+/// connections. With `hold_back`, resets are dropped until every connection has retransmitted without a reply.
 fn slowest_reset(hold_back: bool) -> Result<Duration> {
     let lab = Lab::build(&Plan::hosts(1))?;
     lab.start_agents()?;
@@ -192,7 +192,7 @@ fn slowest_reset(hold_back: bool) -> Result<Duration> {
     let healed = Instant::now();
     if hold_back {
         ensure!(crowd.report().reset == 0, "{}", crowd.report());
-        // Each connection sends again, less and less often.
+        // Each connection retransmits with increasing backoff.
         let former = retransmitted(&crowd);
         lab.wait_until("all have sent again", PATIENCE, || {
             Ok(former.iter().zip(retransmitted(&crowd)).all(|(before, now)| now > *before))
@@ -217,7 +217,7 @@ fn retransmitted(crowd: &Crowd) -> Vec<u32> {
 
 #[test]
 #[ignore = "needs root"]
-fn newcomers_are_served_and_counted() -> Result<()> {
+fn new_connections_are_served_and_counted() -> Result<()> {
     let lab = plain()?;
     lab.start_echoes()?;
     let newcomers = Newcomers::start(lab.clients(), 100, 1)?;
@@ -228,7 +228,7 @@ fn newcomers_are_served_and_counted() -> Result<()> {
     sleep(Duration::from_secs(1));
     let all = newcomers.stop()?;
     all.ensure_served("undisturbed")?;
-    // No packet is lost here, so a client that waited shows how busy the machine is.
+    // No packets are lost here, so any client delay reflects the load on the machine.
     eprintln!("{all}");
     let begun = all.between(half, Instant::now()).0.len() + first.0.len();
     ensure!(first.0.len() > 50 && all.0.len() > first.0.len() && begun >= all.0.len(), "{all}");
@@ -243,9 +243,9 @@ fn newcomers_are_served_and_counted() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_newcomer_that_must_send_again_is_seen_in_its_phase() -> Result<()> {
-    // The first of these segments of each connection is lost. A connection is identified by the client's address and port: of 75
-    // clients two often have the same port.
+fn detects_retransmission_in_each_connection_phase() -> Result<()> {
+    // Drop the first matching segment of each connection. Connections are identified by both client address and port,
+    // because two of the 75 clients often use the same port.
     let rules = [
         (Phase::Connect, "tcp flags & (syn | ack) == syn"),
         (Phase::Echo, "tcp flags & psh == psh"),
@@ -278,7 +278,7 @@ fn a_newcomer_that_must_send_again_is_seen_in_its_phase() -> Result<()> {
         ensure!(all.ensure_at_once("with loss").is_err(), "{all}");
         assert_eq!(all.retransmitted(phase), all.0.len(), "{phase:?}: {all}");
         if phase == Phase::Connect {
-            // A SYN is sent again after a second.
+            // A SYN is retransmitted after one second.
             for one in &all.0 {
                 ensure!(one.took[0] >= Duration::from_millis(900), "{one}");
             }
@@ -289,8 +289,8 @@ fn a_newcomer_that_must_send_again_is_seen_in_its_phase() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_newcomer_that_is_turned_away_is_seen() -> Result<()> {
-    // Without a listener the host's stack refuses the connections.
+fn detects_refused_connections() -> Result<()> {
+    // Without a listener, the host's TCP stack refuses the connections.
     let lab = plain()?;
     let newcomers = Newcomers::start(lab.clients(), 50, 3)?;
     sleep(Duration::from_secs(1));
@@ -300,7 +300,7 @@ fn a_newcomer_that_is_turned_away_is_seen() -> Result<()> {
     assert!(
         all.0.iter().all(|one| one.failure.as_ref().is_some_and(|failure| failure.phase == Phase::Connect))
     );
-    // Nor can a crowd of connections be opened there.
+    // Opening long-lived connections fails too.
     assert!(Crowd::open_with(lab.clients(), load(4)).is_err());
     Ok(())
 }

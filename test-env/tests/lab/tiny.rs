@@ -1,5 +1,5 @@
-//! The smallest possible datagrams, in planned moves: hardly anything distinguishes one from another, and still each gets one
-//! answer.
+//! Tests very small datagrams during planned moves. They are almost indistinguishable from each other, but each must
+//! still get exactly one reply.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
@@ -13,19 +13,19 @@ use nix::libc;
 use onemac_test_env::{Lab, Plan, Server, addr, client_v4, client_v6};
 
 const PORT: u16 = 5300;
-/// Interval at which every client sends, unless it still waits.
+/// Interval at which each client sends, unless it is still waiting for a reply.
 const EVERY: Duration = Duration::from_millis(10);
-/// Time without an answer after which a datagram counts as lost.
+/// Time without a reply after which a datagram counts as lost.
 const LOST: Duration = Duration::from_secs(5);
-/// Time after the last datagram in which second answers would come.
+/// How long to wait for duplicate replies after the last datagram.
 const LINGER: Duration = Duration::from_millis(500);
 
-/// Client that sends the same bytes from the same port, again and again, each time after the last answer.
+/// A client that repeatedly sends the same bytes from the same port, waiting for each reply before it sends again.
 struct Client {
     socket: UdpSocket,
     to: SocketAddr,
     payload: Vec<u8>,
-    /// Time of the last datagram, while it is unanswered.
+    /// When the last datagram was sent, if it has not been answered yet.
     waits: Option<Instant>,
     due: Instant,
     sent: usize,
@@ -33,8 +33,9 @@ struct Client {
     lost: usize,
 }
 
-/// Opens clients with payloads of 0 to 16 and of 64 bytes, over IPv4 and IPv6, without fragments and identification; every other
-/// IPv4 one without a checksum. The (virtual) network card computes the other checksums.
+/// Opens IPv4 and IPv6 clients with payloads of 0 to 16 bytes and of 64 bytes. Their packets are not fragmented and
+/// have no IP ID. Every second IPv4 client omits the UDP checksum, and the virtual NIC computes the remaining
+/// checksums.
 fn clients(each: u16) -> Result<Vec<Client>> {
     let sizes = (0..=16).chain([64]).cycle();
     let addresses = client_v4(each).into_iter().chain(client_v6(each));
@@ -42,7 +43,7 @@ fn clients(each: u16) -> Result<Vec<Client>> {
 }
 
 fn set(socket: &UdpSocket, level: i32, option: i32, value: i32) -> Result<()> {
-    // SAFETY: the socket is open, and the option is a number that lives through the call.
+    // SAFETY: The socket is open, and the option value is an integer that outlives the call.
     let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -61,7 +62,7 @@ impl Client {
         let socket = UdpSocket::bind(SocketAddr::new(from, 0))?;
         socket.set_nonblocking(true)?;
         if from.is_ipv4() {
-            // With "do not fragment" a socket that is not connected counts no identification.
+            // With "don't fragment" set, an unconnected socket does not increment the IP ID.
             set(&socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DO)?;
             set(&socket, libc::SOL_SOCKET, libc::SO_NO_CHECK, without_checksum.into())?;
         }
@@ -83,7 +84,7 @@ impl Client {
         }
         if sending && self.waits.is_none() && self.due <= now {
             self.due = now + EVERY;
-            // A datagram that the kernel refuses does not count.
+            // A datagram that the kernel refuses to send is not counted.
             if self.socket.send_to(&self.payload, self.to).is_ok() {
                 self.sent += 1;
                 self.waits = Some(now);
@@ -92,7 +93,7 @@ impl Client {
     }
 }
 
-/// The clients at work, in a thread of their own.
+/// Runs the clients on a dedicated thread.
 struct Flood {
     stop: Arc<AtomicBool>,
     answers: Arc<AtomicUsize>,
@@ -132,7 +133,7 @@ impl Flood {
 #[ignore = "needs root"]
 fn datagrams_of_every_size_are_answered_once_in_planned_moves() -> Result<()> {
     let mut plan = Plan::hosts(2);
-    // With this lease none lapses on a busy machine: the test is about moves.
+    // Use a lease that cannot expire on a busy machine, because this test is only about moves.
     plan.definition.lease = Some("10s".to_owned());
     let lab = Lab::start(&plan)?;
     let _servers: Vec<Server> = lab.hosts().iter().map(|h| h.start_server(PORT)).collect::<Result<_>>()?;

@@ -1,4 +1,4 @@
-//! Services in conntrack: which packets it tracks, and which not.
+//! Tests which packets of a service conntrack does and does not track.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -35,11 +35,11 @@ fn conntrack_number(host: &Host, what: &str) -> Result<u64> {
     Ok(number.trim().parse()?)
 }
 
-/// Returns the server that answers a datagram to the shared address; the answer must come from the port that was asked.
+/// Sends a datagram to the VIP and returns the server's reply, which must come from the port that was queried.
 fn ask(lab: &Lab, client: IpAddr) -> Result<String> {
     lab.clients().within(|| {
         let socket = UdpSocket::bind((client, 0))?;
-        // A connected socket accepts no answers from elsewhere.
+        // A connected socket ignores replies from any other address or port.
         socket.connect(SocketAddr::from((addr::VIP4, PUBLIC)))?;
         socket.set_read_timeout(Some(Duration::from_secs(2)))?;
         socket.send(b"question")?;
@@ -49,10 +49,10 @@ fn ask(lab: &Lab, client: IpAddr) -> Result<String> {
     })
 }
 
-/// The hosts translate the public port to the server's own, as operators and Docker do.
+/// The hosts redirect the public port to the server's actual port, as operators and Docker do.
 #[test]
 #[ignore = "needs root"]
-fn datagrams_can_be_translated_where_the_service_is_tracked() -> Result<()> {
+fn udp_nat_works_for_tracked_service() -> Result<()> {
     let lab = start(
         "  - { name: dns, ports: [53], protocols: [udp], track: always }\n  - { name: web, ports: [80] }\n",
     )?;
@@ -81,7 +81,7 @@ fn datagrams_can_be_translated_where_the_service_is_tracked() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_service_that_is_not_tracked_leaves_no_entry_and_others_do() -> Result<()> {
+fn only_tracked_services_create_conntrack_entries() -> Result<()> {
     let ask_all = |lab: &Lab, port: u16| -> Result<()> {
         let _servers: Vec<Server> =
             lab.hosts().iter().map(|h| h.start_server(port)).collect::<Result<_>>()?;
@@ -116,16 +116,16 @@ fn a_service_that_is_not_tracked_leaves_no_entry_and_others_do() -> Result<()> {
     Ok(())
 }
 
-/// Fills a host's table up to the machine's limit, which only its first namespace could change.
+/// Fills a host's conntrack table up to the machine-wide limit, which can be changed only from the initial namespace.
 struct Filler<'a> {
     host: &'a Host,
     max: u64,
-    /// Number of the next entry.
+    /// Sequence number of the next entry.
     next: u64,
 }
 
 impl<'a> Filler<'a> {
-    /// Limit of entries; more would take too much of a machine.
+    /// The largest table that the test will fill. A larger one would use too many resources.
     const MOST: u64 = 1_000_000;
 
     fn new(host: &'a Host) -> Result<Self> {
@@ -140,11 +140,11 @@ impl<'a> Filler<'a> {
         Ok(Self { host, max, next: 0 })
     }
 
-    /// Adds established connections from elsewhere to the host's own address until the kernel accepts no more. Such entries stay;
-    /// half-open connections would be evicted.
+    /// Adds established connections to the host's own address until the kernel accepts no more. These entries persist,
+    /// whereas half-open connections would be evicted.
     fn fill(&mut self) -> Result<()> {
         let file = self.host.dir().join("entries");
-        // Unanswered entries may go meanwhile.
+        // Repeat, because unreplied entries may be removed in the meantime.
         for _ in 0..20 {
             let missing = self.max.saturating_sub(conntrack_count(self.host)?) + 10;
             let mut entries = String::new();
@@ -169,8 +169,8 @@ impl<'a> Filler<'a> {
         bail!("the table does not become full: {} of {}", conntrack_count(self.host)?, self.max)
     }
 
-    /// Runs a check with a full table, and again only if the table has not stayed full. Entries of other traffic, such as the
-    /// agent's echo requests, end at any time; each attempt replaces them by entries that stay.
+    /// Runs a check with a full table, and repeats it only if the table did not stay full. Entries for other traffic,
+    /// such as the agent's echo requests, can expire at any time. Each attempt replaces them with persistent entries.
     fn when_full(&mut self, mut check: impl FnMut() -> Result<()>) -> Result<()> {
         for _ in 0..10 {
             self.fill()?;
@@ -187,7 +187,7 @@ impl<'a> Filler<'a> {
     }
 }
 
-/// Returns the warning about the table, from a host's status.
+/// Returns the conntrack table warning from a host's status, if there is one.
 fn table_warning(host: &Host) -> Result<Option<Value>> {
     let status = host.status()?;
     let mut warnings = status["warnings"].as_array().context("no warnings")?.iter();
@@ -209,27 +209,27 @@ fn standing(lab: &Lab) -> Result<Vec<(u64, Value, u64)>> {
         .collect()
 }
 
-/// The agent warns of a full table, which costs this host's new TCP connections, and nothing else: neither the agent's gossip nor
-/// datagrams to the shared addresses nor existing connections. When there is room, all is as before.
+/// A full conntrack table triggers a warning and blocks only new TCP connections to that host. Gossip, UDP to the VIPs
+/// and existing connections are unaffected. Everything returns to normal once there is room again.
 #[test]
 #[ignore = "needs root"]
-fn a_full_table_turns_away_new_connections_and_nothing_else() -> Result<()> {
+fn full_conntrack_table_blocks_only_new_connections() -> Result<()> {
     undisturbed(with_a_full_table)
 }
 
 fn with_a_full_table() -> Result<()> {
     const PORT: u16 = 7;
     let mut plan = Plan::hosts(2);
-    // Filling and flushing keep a processor busy, which must not cost a lease.
+    // Filling and flushing the table keeps a CPU busy, which must not make a lease expire.
     plan.definition.lease = Some("3s".into());
     let lab = Lab::build(&plan)?;
     let (full, other) = (lab.host(1), lab.host(2));
     let mut filler = Filler::new(full)?;
-    // conntrack has no entry of the agents yet, and cannot add any.
+    // Fill the table first, so that conntrack has no entries for the agents and cannot add any.
     filler.fill()?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    // Frames on the service wire would be enough for a settled cluster, so datagrams are checked alone.
+    // Frames on the service network would be enough for the cluster to settle, so check UDP gossip separately.
     lab.wait_until("gossip by datagrams", PATIENCE, || {
         for (host, peer) in [(full, other), (other, full)] {
             let status = host.status()?;
@@ -283,7 +283,7 @@ fn with_a_full_table() -> Result<()> {
     })?;
     ensure!(table_warning(other)?.is_none(), "the other host's table is full too");
 
-    // An entry may have ended by itself, which leaves room for another.
+    // Refill on each attempt, because an expired entry may have left room for a new connection.
     lab.wait_until("no new connection to come about", PATIENCE * 4, || {
         filler.fill()?;
         let through =
@@ -308,7 +308,7 @@ fn with_a_full_table() -> Result<()> {
         other.agent_log(50)
     );
 
-    // A quick remedy for an operator without time to look for the cause.
+    // Draining the host is a quick workaround for an operator who has no time to find the cause.
     let drained = full.onemac(&["drain"])?;
     ensure!(drained.code == 0, "{drained:?}");
     for client in &to_full {
@@ -331,11 +331,12 @@ fn with_a_full_table() -> Result<()> {
     Ok(())
 }
 
-/// The kernel refuses to send echo requests while the conntrack table is full, which is likely on a host that has just taken over
-/// all clients. A rule has the same effect at a known moment. Failover must not depend on ICMP.
+/// The kernel refuses to send echo requests while the conntrack table is full, which is likely on a host that has just
+/// taken over all clients. This test uses a rule to get the same effect at a known time. Failover must not depend on
+/// ICMP.
 #[test]
 #[ignore = "needs root"]
-fn a_host_that_may_not_send_echo_requests_takes_over_from_a_dead_one() -> Result<()> {
+fn failover_succeeds_when_echo_requests_are_blocked() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     let (left, dead) = (lab.host(1), lab.host(2));
     let _server = left.start_server(INSIDE)?;
@@ -350,7 +351,7 @@ fn a_host_that_may_not_send_echo_requests_takes_over_from_a_dead_one() -> Result
     Ok(())
 }
 
-/// Opens a connection from this port of a client, and reads the name of the host that answers.
+/// Opens a connection from the given client port, and reads the name of the host that accepts it.
 fn connect(lab: &Lab, client: IpAddr, port: u16) -> Result<(BufReader<TcpStream>, String)> {
     let stream = lab.clients().within(|| {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
@@ -365,17 +366,20 @@ fn connect(lab: &Lab, client: IpAddr, port: u16) -> Result<(BufReader<TcpStream>
     Ok((stream, name.trim().to_owned()))
 }
 
-/// The former owner still knows the ended connection from that port, and must not answer for it.
+/// The previous owner still has a conntrack entry for the closed connection from that port, but must not accept the new
+/// one.
 #[test]
 #[ignore = "needs root"]
-fn a_port_that_is_used_again_after_a_move_reaches_the_new_owner() -> Result<()> {
+fn reused_port_reaches_new_owner_after_move() -> Result<()> {
     const AGAIN: u16 = 5000;
     let lab = start("  - { name: inside, ports: [5353] }\n")?;
     let (old, new) = (lab.host(1), lab.host(2));
     let _servers: Vec<Server> = lab.hosts().iter().map(|h| h.start_server(INSIDE)).collect::<Result<_>>()?;
-    // A client that waits for an answer after it has ended its half is not forgotten within a minute.
+    // The agent raises this timeout, so that a half-closed connection that is waiting for a response does not expire
+    // after a minute.
     ensure!(conntrack_number(old, "tcp_timeout_close_wait")? == 600);
-    // As kube-proxy may set it. Else conntrack mostly sees by the sequence numbers that the connection is another one.
+    // kube-proxy may enable this setting. Without it, conntrack can usually tell from the sequence numbers that the
+    // connection is a new one.
     old.netns().sysctl(&[("net.netfilter.nf_conntrack_tcp_be_liberal", "1")])?;
     lab.clients().sysctl(&[("net.ipv4.tcp_tw_reuse", "1")])?;
     let mut stays = Vec::new();
@@ -391,7 +395,7 @@ fn a_port_that_is_used_again_after_a_move_reaches_the_new_owner() -> Result<()> 
     lab.wait_settled()?;
     for (client, connection) in &mut stays {
         let mut again = None;
-        // The client's own kernel lets the port rest for a second.
+        // The client's kernel does not allow the port to be reused for a second.
         lab.wait_until("the port to be free", PATIENCE, || {
             again = Some(connect(&lab, *client, AGAIN)?);
             Ok(true)
@@ -405,14 +409,14 @@ fn a_port_that_is_used_again_after_a_move_reaches_the_new_owner() -> Result<()> 
                 .with_context(|| format!("a connection of {client} broke"))?;
         }
     }
-    // The agent would wait for them.
+    // Close the connections, or the agent would wait for them before exiting.
     drop(stays);
     ensure!(old.stop_agent()?.success());
     ensure!(conntrack_number(old, "tcp_timeout_close_wait")? == 60, "the setting was not put back");
     Ok(())
 }
 
-/// A session with a server by datagrams: a socket that keeps its port.
+/// A UDP session with a server, using a socket that keeps the same port.
 struct Session {
     client: IpAddr,
     socket: UdpSocket,
@@ -435,7 +439,7 @@ impl Session {
         Ok(session)
     }
 
-    /// Returns the host that answers.
+    /// Sends a datagram and returns the name of the host that replies.
     fn ask(&self) -> Result<String> {
         self.socket.send(b"question")?;
         let mut buffer = [0; 64];
@@ -445,7 +449,7 @@ impl Session {
         Ok(answer.split(' ').next().unwrap_or_default().to_owned())
     }
 
-    /// Fails if another host answers, or if a second one does.
+    /// Fails if a different or additional host replies.
     fn ensure_stays(&self, lab: &Lab) -> Result<()> {
         lab.wait_until("an answer", PATIENCE, || {
             let host = self.ask()?;
@@ -458,7 +462,7 @@ impl Session {
 
 #[test]
 #[ignore = "needs root"]
-fn sessions_by_datagrams_stay_on_their_host_when_their_slice_moves() -> Result<()> {
+fn udp_sessions_stay_on_host_when_slice_moves() -> Result<()> {
     let lab = start("  - { name: vpn, ports: [53], protocols: [udp], track: sessions }\n")?;
     let _servers: Vec<Server> = lab.hosts().iter().map(|h| h.start_server(PUBLIC)).collect::<Result<_>>()?;
     let open =

@@ -1,4 +1,4 @@
-//! A bad wire of one host, or between two switches, must cost only the clients of the hosts behind it.
+//! Tests that a faulty link to one host, or between two switches, affects only the clients of the hosts behind it.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use onemac_test_env::{Delay, Lab, Plan, SlowCable, Way, What, owned_slices, warn
 
 const EVERY: Duration = Duration::from_millis(100);
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Time in which every agent has found the machines that answer it: the third survey ends 7.2 s after the start.
+/// Time by which every agent has discovered the machines that respond to it. The third survey ends 7.2 s after startup.
 const SURVEYED: Duration = Duration::from_secs(8);
 
 fn wait_all_owned_by(lab: &Lab, hosts: &[usize]) -> Result<()> {
@@ -26,11 +26,13 @@ fn wait_all_owned_by(lab: &Lab, hosts: &[usize]) -> Result<()> {
     Ok(())
 }
 
-/// Drops frames on the switch by these nft rules. The hosts in `spared` must take over all clients and keep their incarnations.
+/// Drops frames on the switch using the given nft rules. The hosts in `spared` must take over all clients and keep
+/// their incarnations.
 fn costs_others_nothing(hosts: u8, rules: impl Fn(&Lab) -> String, spared: &[usize]) -> Result<()> {
     // A long lease, since the test machine may pause for a second or two.
     let lab = Lab::build(&Plan::hosts(hosts).lease("3s"))?;
-    // Hosts that are neighbours before their agents start must not pass for machines outside the cluster.
+    // Peers that are already in the neighbour cache when an agent starts must not be mistaken for machines outside the
+    // cluster.
     for host in lab.hosts() {
         let others = lab.hosts().iter().filter(|other| other.name() != host.name());
         let known = others
@@ -50,7 +52,7 @@ fn costs_others_nothing(hosts: u8, rules: impl Fn(&Lab) -> String, spared: &[usi
     );
     lab.switch().netns().run("nft", &[&rules])?;
     wait_all_owned_by(&lab, spared)?;
-    // Several leases, in which a host that believes itself sound would come back.
+    // Wait several leases, which is long enough for a host that wrongly considers itself healthy to rejoin.
     sleep(Duration::from_secs(8));
     wait_all_owned_by(&lab, spared)?;
     Prober::new(lab.clients(), 100, 100).udp()?.ensure_once("while the wire is bad")?;
@@ -63,29 +65,30 @@ fn costs_others_nothing(hosts: u8, rules: impl Fn(&Lab) -> String, spared: &[usi
 
 #[test]
 #[ignore = "needs root"]
-fn a_host_that_receives_three_of_a_hundred_frames_stays_aside() -> Result<()> {
+fn host_with_heavy_inbound_loss_is_held_down() -> Result<()> {
     let rules = |lab: &Lab| format!("oifname {} numgen random mod 100 >= 3 drop", lab.host(2).port());
     costs_others_nothing(4, rules, &[1, 3, 4])
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_host_that_receives_arp_alone_stays_aside() -> Result<()> {
+fn host_that_receives_only_arp_is_held_down() -> Result<()> {
     let rules = |lab: &Lab| format!("oifname {} ether type != arp drop", lab.host(2).port());
     costs_others_nothing(4, rules, &[1, 3, 4])
 }
 
 #[test]
 #[ignore = "needs root"]
-fn of_two_hosts_the_deaf_one_gives_way() -> Result<()> {
+fn isolated_host_yields_in_two_host_cluster() -> Result<()> {
     let rules = |lab: &Lab| format!("oifname {} drop", lab.host(2).port());
     costs_others_nothing(2, rules, &[1])
 }
 
-/// No frame passes from the router's half to the other one, whose hosts hear only each other.
+/// No frames pass from the router's half of the network to the other half, whose hosts can receive only from each
+/// other.
 #[test]
 #[ignore = "needs root"]
-fn of_two_halves_the_one_that_the_router_reaches_serves() -> Result<()> {
+fn partition_reachable_from_router_serves() -> Result<()> {
     let rules = |lab: &Lab| {
         let [a, b, c, d] = [1, 2, 3, 4].map(|host| lab.host(host).port());
         format!("iifname {{ router, lan, {a}, {b} }} oifname {{ {c}, {d} }} drop")
@@ -93,16 +96,17 @@ fn of_two_halves_the_one_that_the_router_reaches_serves() -> Result<()> {
     costs_others_nothing(4, rules, &[1, 2])
 }
 
-/// The same with the first host on the far side.
+/// The same scenario, with the first host in the half that is cut off.
 #[test]
 #[ignore = "needs root"]
-fn the_half_with_the_first_host_gives_way_as_well() -> Result<()> {
+fn unreachable_partition_yields_even_with_first_host() -> Result<()> {
     let rules = |_: &Lab| "iifname { router, lan, h3, h4 } oifname { h1, h2 } drop".into();
     costs_others_nothing(4, rules, &[3, 4])
 }
 
-/// Lets h2 of four hosts have a trouble, in which it may serve or stay aside. The others keep their leases and their clients, and no
-/// client gets two answers. The times of the troubles are those that matter at the default lease, times 3 s / 800 ms.
+/// Injects a fault on h2 in a four-host cluster. h2 may either keep serving or be held down. The other hosts must keep
+/// their leases and clients, and no client may get duplicate replies. Fault timings are the critical values for the
+/// default lease, scaled by 3 s / 800 ms.
 fn others_go_on(
     lab: &Lab,
     trouble: impl FnOnce() -> Result<()>,
@@ -131,7 +135,7 @@ fn others_go_on(
     watch.stop()?.ensure_never_twice("through the trouble")
 }
 
-/// Delays the frames of h2 for several leases; every other host must then warn with these words.
+/// Delays h2's frames for several leases. Every other host must then show warnings that contain the given strings.
 fn slow(into: Delay, out: Delay, words: &[&str]) -> Result<()> {
     let lab = Lab::start(&Plan::hosts(4).lease("3s"))?;
     let cable = SlowCable::insert(lab.switch().netns(), &lab.host(2).port())?;
@@ -152,28 +156,28 @@ fn slow(into: Delay, out: Delay, words: &[&str]) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_host_that_is_late_in_each_direction_is_named() -> Result<()> {
+fn high_latency_host_is_reported() -> Result<()> {
     let late = Delay { late: Duration::from_millis(1125), ..Delay::default() };
     undisturbed(|| slow(late, late, &["h2 (", " ms) is responding to heartbeats too slowly"]))
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_host_that_gets_its_frames_in_bursts_costs_the_others_nothing() -> Result<()> {
+fn bursty_delivery_does_not_affect_other_hosts() -> Result<()> {
     let bursts = Delay { burst: Duration::from_millis(3750), ..Delay::default() };
     undisturbed(|| slow(bursts, Delay::default(), &["h2"]))
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_host_whose_frames_overtake_each_other_costs_the_others_nothing() -> Result<()> {
+fn reordering_does_not_affect_other_hosts() -> Result<()> {
     let jitter = Delay { jitter: Duration::from_millis(1500), ..Delay::default() };
     undisturbed(|| slow(jitter, jitter, &[]))
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_host_that_is_deaf_again_and_again_costs_the_others_nothing() -> Result<()> {
+fn intermittent_isolation_does_not_affect_other_hosts() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(4).lease("3s"))?;
     let trouble = || {
         for ms in [1700, 2400, 3200, 2800] {
@@ -187,10 +191,10 @@ fn a_host_that_is_deaf_again_and_again_costs_the_others_nothing() -> Result<()> 
     others_go_on(&lab, trouble, || Ok(()))
 }
 
-/// The reports of a drain are large.
+/// Reports are large during a drain.
 #[test]
 #[ignore = "needs root"]
-fn a_port_with_a_small_mtu_holds_no_drain_up() -> Result<()> {
+fn low_mtu_port_does_not_block_drain() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(4).lease("3s"))?;
     let nft = |rules: &str| lab.switch().netns().run("nft", &[rules]).map(drop);
     let trouble = || {

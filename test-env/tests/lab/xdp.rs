@@ -1,4 +1,5 @@
-//! With `xdp` most packets of other hosts' clients are dropped before the rules, and no client notices.
+//! Tests that with `xdp`, most packets from other hosts' clients are dropped before they reach the rules, without
+//! affecting any client.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use onemac_test_env::dns::Prober;
 use onemac_test_env::{Host, Lab, Plan};
 
-/// Returns the id of the XDP program on the service device, by `ip`.
+/// Returns the ID of the XDP program on the service interface, as reported by `ip`.
 fn program(host: &Host) -> Result<Option<u64>> {
     let links: serde_json::Value =
         serde_json::from_str(&host.netns().run("ip", &["-j", "link", "show", "eth0"])?)?;
@@ -35,18 +36,18 @@ fn serves_by(mode: &str) -> Result<()> {
     prober.udp()?.ensure_once("UDP")?;
     prober.tcp()?.ensure_once("TCP")?;
     for host in lab.hosts() {
-        // Of 400 clients' packets two in three belong to other hosts.
+        // Two thirds of the packets from the 400 client flows belong to other hosts.
         ensure!(dropped(host)? > 200, "{} has dropped only {}", host.name(), dropped(host)?);
     }
 
-    // The program lets packets of a new slice in.
+    // The XDP program passes packets for newly acquired slices.
     let h1 = lab.host(1);
     let done = lab.host(2).onemac(&["drain"])?;
     ensure!(done.code == 0, "{done:?}");
     lab.wait_settled()?;
     prober.udp()?.ensure_once("UDP without h2")?;
 
-    // The program outlives its agent, and the next one replaces it.
+    // The XDP program outlives its agent, and the next agent replaces it.
     let first = program(h1)?;
     h1.kill_agent();
     ensure!(first.is_some() && program(h1)? == first, "{first:?} went with its agent");
@@ -68,12 +69,12 @@ fn serves_by(mode: &str) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn hosts_serve_with_a_program_in_the_driver() -> Result<()> {
+fn serves_with_native_xdp() -> Result<()> {
     serves_by("native")
 }
 
 #[test]
 #[ignore = "needs root"]
-fn hosts_serve_with_a_program_in_the_generic_hook() -> Result<()> {
+fn serves_with_generic_xdp() -> Result<()> {
     serves_by("generic")
 }

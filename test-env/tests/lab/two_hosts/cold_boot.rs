@@ -1,4 +1,4 @@
-//! Hosts that boot after a power cut with files that differ.
+//! Tests hosts that boot with different config files after a power failure.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -13,7 +13,7 @@ fn clients(lab: &Lab) -> Prober {
     Prober::new(lab.clients(), 20, 0)
 }
 
-/// Cuts the power of h1, applies a config on h2, and then cuts the power of the other hosts.
+/// Powers off h1, applies a config on h2, and then powers off the remaining hosts.
 fn h1_misses_an_apply(lab: &Lab, config: &Definition) -> Result<()> {
     let others: Vec<usize> = (2..=lab.hosts().len()).collect();
     let generation =
@@ -83,7 +83,7 @@ fn exactly_one_host_serves_when_both_boot_with_different_secrets() -> Result<()>
     lab.start_agents()?;
     lab.wait_until("one host serves", PATIENCE, || Ok(lab.hosts().iter().any(|host| owned(host) == 1024)))?;
     let (serving, waiting) = if owned(lab.host(1)) > 0 { (1, 2) } else { (2, 1) };
-    // Longer than the second host's turn.
+    // Wait until after the second host's turn to start serving.
     std::thread::sleep(std::time::Duration::from_secs(6));
     let status = lab.host(waiting).status()?;
     ensure!(owned(lab.host(waiting)) == 0 && status["problems"].to_string().contains("secret"), "{status}");

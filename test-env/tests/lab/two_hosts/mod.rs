@@ -1,6 +1,6 @@
-//! A pair of hosts behind an ordinary router keeps serving.
+//! Tests that a pair of hosts behind an ordinary router keeps serving.
 //!
-//! These tests wait for service to return and assert no times; `test-env/bench/pair` measures those.
+//! These tests wait for service to return and make no timing assertions. `test-env/bench/pair` measures the timings.
 
 mod cold_boot;
 mod network;

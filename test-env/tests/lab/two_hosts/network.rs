@@ -1,4 +1,4 @@
-//! Faults of the router and of one host's link.
+//! Tests router faults and faults on one host's link.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -77,7 +77,8 @@ fn host_that_receives_only_arp_yields() -> Result<()> {
     h2_takes_over_without_a_pause(Scenario::ReceivesOnlyArp, 1)
 }
 
-/// Whether a frame is an ARP request or a neighbour solicitation for the router, and if so whether it has no source address.
+/// If the frame is an ARP request or neighbour solicitation for the router, returns whether it lacks a source address.
+/// Returns `None` for any other frame.
 fn probe_of_router(frame: &Frame) -> Option<bool> {
     let data = &frame.data;
     match data.get(12..14)? {
@@ -107,7 +108,7 @@ fn lone_host_probes_the_router_gently_and_never_like_duplicate_address_detection
     let probes: Vec<bool> =
         capture.stop()?.iter().filter(|it| it.outgoing).filter_map(probe_of_router).collect();
     ensure!(!probes.contains(&true), "a probe had no source address");
-    // The rate limit, its burst allowance, and a few requests of the kernel.
+    // Allow for the rate limit, its burst allowance, and a few requests from the kernel.
     let limit = started.elapsed().as_secs() * 5 / 4 + 40 + 6;
     ensure!((3..=limit).contains(&(probes.len() as u64)), "{} probes; the limit is {limit}", probes.len());
     Ok(())

@@ -53,7 +53,7 @@ fn peer_cannot_promote_a_check_command_to_a_hook() -> Result<()> {
 fn host_with_accept_apply_off_takes_only_its_own_changes() -> Result<()> {
     let (lab, config) =
         start_with(|config| config.replace("name: h2\n", "name: h2\n    accept_apply: false\n"))?;
-    // The change itself would allow remote changes, which must not count.
+    // The new config would allow remote changes, but the active one is what counts.
     let changed = config.replace("    accept_apply: false\n", "");
     let refused = apply(&lab, 1, &changed)?;
     ensure!(refused.code == 1 && refused.stderr.contains("accept_apply"), "{refused:?}");
