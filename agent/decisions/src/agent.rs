@@ -1,4 +1,4 @@
-//! One agent: the core, its messages to other hosts, its definitions and the health of its services.
+//! The decision logic of one agent. It combines the core with peer messaging, config handling and service health.
 
 mod probing;
 mod requests;
@@ -25,69 +25,71 @@ use crate::operator::Decided;
 use crate::reachability::Reachability;
 use crate::refusal::Said;
 
-/// Least time between two [`Output::Ignored`].
+/// Minimum interval between two [`Output::Ignored`] outputs.
 const IGNORED: Duration = Duration::from_secs(60);
 
-/// Part of a heartbeat, as a divisor, within which heartbeats are read together while no slices move.
+/// While no slices are moving, heartbeats that arrive within `1 / TOGETHER` of a heartbeat interval are read as one
+/// batch.
 const TOGETHER: u32 = 16;
 
-/// Action for the driver to carry out.
+/// An action for the driver to execute.
 #[derive(Debug)]
 pub enum Output {
-    /// Send this host's report, by these messages. If one leaves, the agent needs [`Input::Sent`].
+    /// Send this host's report using these messages. If any of them is sent, pass [`Input::Sent`] to the agent.
     Report(Box<Report>, Outgoing),
     /// Send these messages to one host.
     Unicast(Unicast),
-    /// The report is too large to be sent: this host's lease will run out.
+    /// The report is too large to send, so this host's lease will expire.
     TooLarge,
-    /// Send this host a command, with its number.
+    /// Send a command with the given ID to the named host.
     Command(String, u64, AdminCommand),
-    /// Answer a command.
+    /// Reply to a command.
     Answer(Asker, Said),
-    /// Change the definition's file, give the agent its contents ([`Agent::reload`]), and answer the command.
+    /// Edit the config file, pass its contents to the agent ([`Agent::reload`]), and reply to the command.
     Edit(Asker, Edit),
-    /// Another definition is in force: follow it. Its services take traffic from these; none if only keys have changed that concern
-    /// this host alone.
+    /// A new config has taken effect and must be applied. The value lists the services from which its services take
+    /// over traffic, or is `None` if only host-local keys changed.
     InForce(Option<Sources>),
-    /// [`Definitions::peers`] or [`Definitions::kept`] have changed.
+    /// [`Definitions::peers`] or [`Definitions::kept`] has changed.
     Kept,
-    /// This host has the secret, but no definition here names it: its reports are ignored.
+    /// The named host has the secret but is not listed in any local config, so its reports are ignored.
     Ignored(String),
-    /// Carry out a decision of the core. [`Action::Publish`] and [`Action::DefinitionInForce`] never come: they have outputs of their
-    /// own.
+    /// Execute an action from the core. This is never [`Action::Publish`] or [`Action::DefinitionInForce`], which have
+    /// their own outputs.
     Act(Action),
 }
 
-/// An agent's decisions. The state of the core is readable through it; every change goes through its own methods.
+/// The state machine of an agent. It dereferences to the core for read access, but all changes go through its own
+/// methods.
 pub struct Agent {
     node: Node,
-    /// Frames on the service wire. Their messages go to [`Self::receive`].
+    /// Handles frames on the service network. Pass the messages that they contain to [`Self::receive`].
     pub frames: Frames,
-    /// State of the messages to and from other hosts.
+    /// State of the message exchange with other hosts.
     pub exchange: Exchange,
-    /// The definition in force, and others.
+    /// The active and staged configs.
     pub definitions: Definitions,
     /// Health of the services.
     pub healths: Healths,
-    /// Probes of the router.
+    /// State of the router probes.
     pub reachability: Reachability,
-    /// Start of this agent.
+    /// When this agent started.
     pub started: Time,
-    /// Time at which the hosts last agreed on a view.
+    /// When the hosts last agreed on a view.
     pub last_agreed: Time,
-    /// Time until which the kernel serves without this agent.
+    /// The time until which the kernel keeps serving without this agent.
     pub lease_until: Option<Time>,
     requests: Requests,
-    /// Outputs that go before those of the core, and those that go after them.
+    /// Queued outputs. `unicasts` are emitted before the core's actions, and `outputs` after them.
     unicasts: VecDeque<Unicast>,
     outputs: VecDeque<Output>,
-    /// Time from which an ignored host may be told again.
+    /// The earliest time at which an ignored host may be reported again.
     ignored_due: Time,
-    /// Time from which the core may again be told of hosts that serve by another secret.
+    /// The earliest time at which the core may be notified again of hosts that are serving with a different secret.
     apart_due: Time,
-    /// Inputs of the core since the last [`Self::take_record`], if they are recorded.
+    /// The core's inputs since the last [`Self::take_record`], if recording is enabled.
     record: Option<Vec<(Time, Input)>>,
-    /// Whether the agent behaves as one of release 0.1, which adds nothing to its reports and reads no additions.
+    /// Whether the agent emulates release 0.1, which neither sends nor reads report extensions.
     #[cfg(feature = "mutations")]
     is_plain: bool,
 }
@@ -101,7 +103,7 @@ impl Deref for Agent {
 }
 
 impl Agent {
-    /// Creates an agent that has sent nothing yet. `run` must differ from that of every other agent.
+    /// Creates an agent that has not sent anything yet. `run` must be unique among all agents.
     pub fn new(now: Time, node: Node, definitions: Definitions, frames: Frames, run: Run) -> Self {
         let heartbeat = definitions.in_force().timing.heartbeat;
         let mut exchange = Exchange::new(&definitions.me.name, run, heartbeat, now);
@@ -127,8 +129,10 @@ impl Agent {
         }
     }
 
-    /// Takes over from the last agent of this boot, before anything is polled: its lease and its knowledge of the services' health if
-    /// its incarnation goes on, else its operator's decisions.
+    /// Takes over from the previous agent of this boot. Call this before polling.
+    ///
+    /// If the incarnation is resumed, this restores the lease and the known service health. Otherwise it restores the
+    /// operator's overrides.
     pub fn begin(&mut self, now: Time, lease_until: Option<Time>, decided: Decided) {
         self.tell_generation(now);
         let ill = (self.state() != HostState::Joining).then(|| self.as_member().ill);
@@ -139,12 +143,12 @@ impl Agent {
         }
     }
 
-    /// Returns the operator's decisions, for an agent that starts later in this boot.
+    /// Returns the operator's overrides, to be saved for a later agent during this boot.
     pub fn decided(&self) -> Decided {
         Decided::present(&self.node, &self.definitions)
     }
 
-    /// Makes the agent behave as one of release 0.1.
+    /// Makes the agent emulate release 0.1.
     #[cfg(feature = "mutations")]
     pub fn set_plain(&mut self) {
         self.is_plain = true;
@@ -161,17 +165,17 @@ impl Agent {
         false
     }
 
-    /// Begins or ends to record the inputs of the core.
+    /// Starts or stops recording the core's inputs.
     pub fn record(&mut self, on: bool) {
         self.record = on.then(Vec::new);
     }
 
-    /// Returns the inputs of the core since the last call, if they are recorded.
+    /// Returns the core's inputs since the last call, if recording is enabled.
     pub fn take_record(&mut self) -> Vec<(Time, Input)> {
         self.record.as_mut().map(take).unwrap_or_default()
     }
 
-    /// Takes an input of the core.
+    /// Passes an input to the core.
     pub fn handle(&mut self, now: Time, mut input: Input) {
         self.requests.is_awake(now);
         match &mut input {
@@ -189,21 +193,21 @@ impl Agent {
         self.node.handle(now, input);
     }
 
-    /// Takes the result of a service's check, which has ended at `at`.
+    /// Records the result of a service's health check that finished at `at`.
     pub fn checked(&mut self, now: Time, at: Time, service: String, result: Result<(), String>) {
         if let Some(input) = self.healths.checked(at, service, result) {
             self.handle(now, input);
         }
     }
 
-    /// Takes the reason why this host cannot forward a service to its real servers; none if it can.
+    /// Records why this host cannot forward a service to its real servers, or `None` if it can.
     pub fn forwards(&mut self, now: Time, service: String, ill: Option<String>) {
         if let Some(input) = self.healths.forwards(service, ill) {
             self.handle(now, input);
         }
     }
 
-    /// Reads messages of other hosts that came together; one report answers them all.
+    /// Processes a batch of messages from other hosts. A single report acknowledges them all.
     pub fn receive<'a>(&mut self, now: Time, messages: impl IntoIterator<Item = (Via<'a>, &'a [u8])>) {
         let mut reports = Vec::new();
         for (via, message) in messages {
@@ -212,7 +216,7 @@ impl Agent {
             let Some(message) = received.message else { continue };
             let host = message.host();
             let is_member = self.definitions.knows(host);
-            // The first digest is that of the cluster's name.
+            // The first digest is that of the cluster name.
             let is_ours = |(more, _): &Additions| {
                 is_member || more.keys.first() == self.definitions.named().keys.first()
             };
@@ -222,7 +226,8 @@ impl Agent {
                     self.handle(now, Input::Extras { host: host.into(), extras });
                 }
             }
-            // A host that no definition here names counts if it speaks a later protocol: its definition may be newer.
+            // Accept a host that no local config lists if it supports a later protocol version, because its config may
+            // be newer.
             if !is_member && self.node.speaks(host) <= VERSION {
                 if now >= self.ignored_due {
                     self.ignored_due = now + IGNORED;
@@ -240,15 +245,15 @@ impl Agent {
         }
     }
 
-    /// Returns the time for [`Input::Tick`], if nothing happens before.
+    /// Returns when to pass in [`Input::Tick`] if no other input arrives first.
     pub fn next_deadline(&self) -> Time {
         self.healths.due().into_iter().chain(self.requests.due()).fold(self.node.next_deadline(), Time::min)
     }
 
-    /// Returns the time for which frames may wait to be read together, after one was read.
+    /// Returns how long to wait after reading a frame, so that further frames can be read as a batch.
     pub fn pause(&self) -> Duration {
         let definition = self.definitions.in_force();
-        // Among many hosts a step for each frame would take longer than the pause.
+        // With many hosts, running a step for each frame would take longer than the delay.
         if definition.hosts.len() > LARGE || self.is_settled() {
             definition.timing.heartbeat / TOGETHER
         } else {
@@ -256,7 +261,7 @@ impl Agent {
         }
     }
 
-    /// Returns the next action to carry out, until there is none.
+    /// Returns the next action to execute, or `None` if there are no more.
     pub fn poll(&mut self, now: Time) -> Option<Output> {
         self.next(now).or_else(|| {
             self.settle(now);
@@ -279,7 +284,7 @@ impl Agent {
                 self.definitions.change(&self.node);
                 self.tell_generation(now);
                 self.follow_peers();
-                // Services that are served already count as healthy until their checks fail.
+                // Services that are already being served count as healthy until their checks fail.
                 let none = (self.state() != HostState::Joining).then(BTreeSet::new);
                 self.follow_health(now, None, none.as_ref());
                 return Some(Output::InForce(Some(staged.sources)));
@@ -291,15 +296,15 @@ impl Agent {
         Some(Output::Act(action))
     }
 
-    /// Draws the conclusions of a step.
+    /// Runs the follow-up work at the end of a step.
     fn settle(&mut self, now: Time) {
         if self.agreed() {
             self.last_agreed = now;
         }
-        // Once a heartbeat: anybody can send such frames.
+        // Check only once per heartbeat, because anyone can send such frames.
         let apart = if now >= self.apart_due { self.frames.serve_apart() } else { BTreeMap::new() };
         for (host, part) in apart {
-            // Of two hosts that are about to serve with different secrets, the first by name goes ahead.
+            // If two hosts with different secrets are about to serve, the first by name takes precedence.
             let is_ahead = part == Part::Serves || host < self.definitions.me.name;
             if is_ahead && self.definitions.in_force().host(&host).is_some() {
                 self.apart_due = now + self.definitions.in_force().timing.heartbeat;
@@ -335,7 +340,8 @@ impl Agent {
         self.exchange.set_hosts(self.definitions.peers().into_values(), heartbeat);
     }
 
-    /// Follows the services of the definition in force. The sets have those known to be unhealthy; none: all are untried.
+    /// Starts tracking the health of the services in the active config. Each set contains the services known to be
+    /// unhealthy, or is `None` if no service has been checked yet.
     fn follow_health(
         &mut self,
         now: Time,
@@ -347,7 +353,7 @@ impl Agent {
         inputs.into_iter().for_each(|input| self.handle(now, input));
     }
 
-    /// Returns the additions to this host's reports.
+    /// Returns the extension fields for this host's reports.
     fn more(&self) -> Additions {
         if self.is_plain() {
             return Additions::default();

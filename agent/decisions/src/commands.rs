@@ -1,4 +1,5 @@
-//! An operator's commands: which host carries one out, why it is refused, and what it means for the core.
+//! Operator commands. This module decides which host executes a command, whether it is rejected, and which core input
+//! it produces.
 
 pub(crate) mod pending;
 
@@ -14,36 +15,36 @@ use crate::definitions::Definitions;
 use crate::for_core::{self, host_named, no_host};
 use crate::refusal::Refusal;
 
-/// A command of an operator to one host.
+/// An operator command for one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AdminCommand {
-    /// Take no new flows of a service, or of all.
+    /// Stop accepting new flows for one or all services.
     Drain {
-        /// The service; none: all.
+        /// The service, or `None` for all services.
         service: Option<String>,
     },
-    /// Take the host's share of a service again, or of all.
+    /// Resume serving the host's share of one or all services.
     Resume {
-        /// The service; none: all.
+        /// The service, or `None` for all services.
         service: Option<String>,
     },
-    /// Take a share of another weight.
+    /// Change the host's weight.
     Weight {
         /// Weight from 0 to 100.
         weight: u8,
     },
-    // Hosts of protocol 7 do not know the variants below.
-    /// Replace the definition file by this text, and read it.
+    // Hosts with protocol version 7 do not support the variants below.
+    /// Replace the config file with this text and reload it.
     Apply {
-        /// Text of the file.
+        /// The contents of the config file.
         definition: String,
-        /// Whether to accept a definition by which no host would serve.
+        /// Whether to accept a config under which no host would serve.
         force: bool,
     },
-    /// Put the former file back if the present one has this text, and read it.
+    /// Restore and reload the previous config file if the current one contains this text.
     TakeBack {
-        /// Text of the file.
+        /// The contents of the config file to roll back.
         definition: String,
     },
 }
@@ -64,23 +65,25 @@ impl fmt::Display for AdminCommand {
     }
 }
 
-/// Change of the definition's file, which is then read as by `onemac reload --force`. A command may arrive twice.
+/// An edit to the config file, which is then reloaded as with `onemac reload --force`. The same command may arrive
+/// twice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Edit {
-    /// Replace the text by this one, unless it is there already, and keep the former one beside it.
+    /// Replace the file with this text unless it already matches, and keep the previous file as a backup.
     Replace(String),
-    /// Put the former text back, if the present one is this.
+    /// Restore the previous file if the current one contains this text.
     TakeBack(String),
 }
 
-/// Effect of a command on this host.
+/// The effect of a command on this host.
 pub(crate) enum Effect {
-    /// An input of the core, and the answer to the operator.
+    /// An input for the core, and the reply to the operator.
     Core(Input, String),
     Edit(Edit),
 }
 
-/// Returns the host that is to carry out a command, or the reason why none can. `wanted` is the host named by the operator.
+/// Returns the host that should execute a command, or the reason why none can. `wanted` is the host that the operator
+/// named.
 pub(crate) fn target(
     definitions: &Definitions,
     node: &Node,
@@ -91,7 +94,7 @@ pub(crate) fn target(
     let unknown = |name| Refusal::Usage(no_host(definition, &format!("`{name}`")));
     let host = match wanted {
         None => me,
-        // A host that was taken out can be given a definition that has it again.
+        // A removed host can still be sent a config that adds it back.
         Some(name) if definitions.knows(name) => name,
         Some(name) => &host_named(definition, name).ok_or_else(|| unknown(name))?.name,
     };
@@ -113,7 +116,8 @@ fn check_service(definitions: &Definitions, command: &AdminCommand) -> Result<()
     }
 }
 
-/// Returns the effect of a command on this host, or the reason for refusing it. `is_own` if this host's operator has given it.
+/// Returns the effect of a command on this host, or the reason for rejecting it. `is_own` is true if the command came
+/// from the local operator.
 pub(crate) fn carry_out(
     definitions: &mut Definitions,
     node: &Node,
@@ -162,7 +166,7 @@ pub(crate) fn carry_out(
     })
 }
 
-/// Describes the services that follow a drained one and leave the host too.
+/// Describes the linked services that move off the host together with a drained service.
 fn goes_along(definitions: &Definitions, service: Option<&str>) -> String {
     let cluster = definitions.start().cluster;
     let service = service.and_then(|name| cluster.service(name));
@@ -175,13 +179,13 @@ fn goes_along(definitions: &Definitions, service: Option<&str>) -> String {
     }
 }
 
-/// UDP ports of programs with sessions: QUIC, IPsec, OpenVPN, SIP.
+/// UDP ports of session-based protocols: QUIC, IPsec, OpenVPN and SIP.
 const SESSIONS: [u16; 5] = [443, 500, 1194, 4500, 5060];
-/// TCP ports of programs whose sessions open further connections: FTP, with and without TLS, and PostgreSQL.
+/// TCP ports of protocols whose sessions open additional connections: FTP (with and without TLS) and PostgreSQL.
 const FURTHER_CONNECTIONS: [u16; 3] = [21, 990, 5432];
 
-/// Describes the sessions that a drain or weight 0 breaks: their state stays on this host, while their datagrams or new
-/// connections go to another one.
+/// Describes the sessions that draining or setting weight 0 will break. Their state stays on this host, while their
+/// datagrams or new connections go to another one.
 fn leaves_sessions(definitions: &Definitions, service: Option<&str>) -> String {
     let names = |protocol, ports: &[u16], is_safe: fn(&Service) -> bool| {
         let breaks = |s: &&Service| {
@@ -209,8 +213,10 @@ fn leaves_sessions(definitions: &Definitions, service: Option<&str>) -> String {
     by_udp.into_iter().chain(by_tcp).collect()
 }
 
-/// Refuses to remove the last host that serves a service. A drain of all services is allowed even if the definition gives some to
-/// this host alone; the returned text names these.
+/// Returns an error if this is the last host that serves a service.
+///
+/// Draining all services is allowed even if the config assigns some of them only to this host. The returned text lists
+/// those services.
 fn another_serves(
     definitions: &Definitions,
     node: &Node,
@@ -224,7 +230,7 @@ fn another_serves(
     for name in wanted {
         let may = |h: &HostStatus| match h.ineligible.get(&name) {
             Some(Ineligible::NotListed | Ineligible::Off) => false,
-            // Weight 0 by the definition excludes a host; weight 0 by an operator does not.
+            // A weight of 0 excludes a host if it comes from the config, but not if an operator set it.
             Some(Ineligible::NoWeight) => h.report.weight == 0,
             _ => true,
         };
@@ -243,7 +249,7 @@ fn another_serves(
                 "{me} is the last one serving {name}, and no other host could take over; start or resume another host first"
             ));
         }
-        // If no host is healthy, all serve.
+        // If no host is healthy, all hosts serve.
         if is_well(here) && !others.iter().any(|h| is_well(h)) {
             let others: Vec<&str> = others.iter().map(|h| h.name.as_str()).collect();
             return Err(format!(

@@ -1,4 +1,5 @@
-//! The definition in force, the one that waits for other hosts, and the hosts that a change has taken out.
+//! Tracks the active config, the staged config that is waiting for other hosts, and the hosts that a change has
+//! removed.
 
 mod admission;
 mod applied;
@@ -26,33 +27,34 @@ use self::naming::Naming;
 use crate::for_core;
 use crate::refusal::Refusal;
 
-/// Beginning of the advice that ends the answer to a reload, before the hosts that lack the file. `onemac apply` leaves it out.
+/// Prefix of the hint at the end of a reload reply, which is followed by the hosts that do not have the new file.
+/// `onemac apply` omits the hint.
 pub const RUN_RELOAD: &str = ". Run `onemac reload` on ";
 
-/// Other hosts by their gossip addresses.
+/// Peer names, keyed by gossip address.
 pub type Peers = BTreeMap<SocketAddr, String>;
 
-/// State that the last agent of this boot has left.
+/// State saved by the previous agent during this boot.
 #[derive(Clone, Debug, Default)]
 pub struct Kept {
-    /// Name by which its definition was in force.
+    /// The ID under which its config was active.
     pub name: Option<DefinitionId>,
-    /// Hosts that are no longer in the definition in force, until they have gone.
+    /// Hosts that were removed from the active config but are still running.
     pub leaving: Peers,
-    /// The last applied definition.
+    /// The most recently applied config.
     pub applied: Applied,
-    /// The generation of the config. Unlike the rest it survives a reboot; `None` where it cannot be stored.
+    /// The generation of the config, or `None` if it cannot be stored. Unlike the other fields, it survives a reboot.
     pub history: Option<History>,
 }
 
-/// The definitions of one agent.
+/// The configs of one agent.
 #[derive(Debug)]
 pub struct Definitions {
-    /// This host's entry; the last one, if it was taken out.
+    /// This host's config entry, or its last entry if it has been removed.
     pub me: Host,
-    /// Present name of the service device, which may have been renamed.
+    /// Current name of the service interface, which may have been renamed.
     pub device: String,
-    /// Name of the definition's file, for messages.
+    /// Name of the config file, for use in messages.
     file: String,
     hash_key: [u8; 32],
     in_force: Named,
@@ -62,7 +64,7 @@ pub struct Definitions {
 }
 
 impl Definitions {
-    /// Creates the state of an agent that starts as the host `me`.
+    /// Creates the config state for an agent that starts as host `me`.
     pub fn new(in_force: Named, hash_key: [u8; 32], me: Host, file: String, mut kept: Kept) -> Self {
         kept.history = kept.history.map(|history| history.continued(&in_force));
         let (device, naming) = (me.interface.clone(), Naming::continued(kept.name, &in_force));
@@ -72,34 +74,36 @@ impl Definitions {
         definitions
     }
 
-    /// Returns the definition in force.
+    /// Returns the active config.
     pub fn in_force(&self) -> &Definition {
         &self.in_force.definition
     }
 
-    /// Returns the same with its digests.
+    /// Returns the active config with its digests.
     pub fn named(&self) -> &Named {
         &self.in_force
     }
 
-    /// Returns the state for the next agent.
+    /// Returns the state to save for the next agent.
     pub fn kept(&self) -> &Kept {
         &self.kept
     }
 
-    /// Returns the generation of the config in force, if it is known and is to be compared. With a quorum the larger group must
-    /// win, because a smaller one could not serve.
+    /// Returns the generation of the active config, if it is known and generations are to be compared.
+    ///
+    /// They are not compared when a quorum is required. The larger group must then win, because a smaller one could not
+    /// serve.
     pub fn generation(&self) -> Option<Generation> {
         let history = self.kept.history.filter(|_| self.in_force().partition == Partition::Serve);
         history.map(|history| history.generation)
     }
 
-    /// Takes over the highest generation among the hosts with the same config. Returns whether ours has changed.
+    /// Adopts the highest generation among the hosts with the same config. Returns whether ours changed.
     pub(crate) fn adopt_generation(&mut self, node: &Node) -> bool {
         self.kept.history.as_mut().is_some_and(|history| history.adopt(node))
     }
 
-    /// Returns the definition's part of the start of a core.
+    /// Returns the core's startup parameters, with the fields that come from the config filled in.
     pub fn start(&self) -> Start {
         let definition = self.in_force();
         Start {
@@ -112,19 +116,19 @@ impl Definitions {
         }
     }
 
-    /// Returns the hosts that exchange datagrams with this one: those of the definition in force, and those that leave.
+    /// Returns the hosts that exchange datagrams with this one: those in the active config and those that are leaving.
     pub fn peers(&self) -> Peers {
         let others = self.in_force().hosts.iter().filter(|host| host.name != self.me.name);
         others.map(|host| (host.gossip, host.name.clone())).chain(self.kept.leaving.clone()).collect()
     }
 
-    /// Whether a host is in the definition in force, in the staged one, or was taken out and has not gone yet.
+    /// Returns whether a host is in the active or staged config, or was removed but is still running.
     pub fn knows(&self, host: &str) -> bool {
         let mut named = [&self.in_force].into_iter().chain(&self.staged);
         named.any(|named| named.hosts.contains(host)) || self.kept.leaving.values().any(|name| name == host)
     }
 
-    /// Fails with a sentence if the definition in force no longer has this host.
+    /// Returns an error message if the active config no longer lists this host.
     pub fn ensure_member(&self) -> Result<(), String> {
         let me = &self.me.name;
         match self.in_force().host(me) {
@@ -137,8 +141,8 @@ impl Definitions {
         }
     }
 
-    /// Refuses a definition that a running agent cannot take; and one that would leave clients without a host, unless that is
-    /// `meant`.
+    /// Rejects a config that a running agent cannot load. Unless `meant` is set, it also rejects one that would leave
+    /// clients without a host.
     pub fn admit(&self, node: &Node, new: &Definition, meant: bool) -> Result<(), Refusal> {
         let (in_force, me) = (self.in_force(), self.me.name.as_str());
         let in_file = |why| format!("{}: {why}", self.file);
@@ -151,14 +155,15 @@ impl Definitions {
             return Ok(());
         }
         let runs = |host: &str| host == me || node.runs(host);
-        // A host that leaves because it was taken out stays if the definition has it again.
+        // A host that is leaving because it was removed stays if the new config lists it again.
         let was_taken_out = |host: &str| in_force.host(host).is_none() && node.hears(host);
         admission::ensure_served(in_force, new, |host| runs(host) || was_taken_out(host))
             .and_then(|()| admission::ensure_majority(in_force, new, runs))
             .map_err(|why| Refusal::Failed(in_file(why)))
     }
 
-    /// Admits the text of `onemac apply`, and keeps it for the hosts that are away. `is_own` if this host's operator has given it.
+    /// Validates the text from `onemac apply` and stores it for the hosts that are offline. `is_own` is true if it came
+    /// from the local operator.
     pub(crate) fn admit_text(
         &mut self,
         node: &Node,
@@ -176,7 +181,7 @@ impl Definitions {
         Ok(())
     }
 
-    /// Refuses a config that another host must not impose on this one, whether by `onemac apply` or by its rollback.
+    /// Rejects a config that another host must not impose on this one, whether through `onemac apply` or its rollback.
     pub fn admit_from_peer(&self, new: &Definition) -> Result<(), String> {
         if !self.me.accept_apply {
             return Err(format!(
@@ -188,12 +193,12 @@ impl Definitions {
         admission::ensure_no_new_commands(self.in_force(), new)
     }
 
-    /// Returns the hosts that have come back and need the applied definition.
+    /// Returns the hosts that have come back and need the applied config.
     pub(crate) fn returned(&mut self, node: &Node) -> Vec<String> {
         self.kept.applied.returned(node, &self.in_force)
     }
 
-    /// Refuses a file by which another agent could not continue the incarnation.
+    /// Rejects a config file with which a new agent could not resume the incarnation.
     pub(crate) fn ensure_in_force(&self, node: &Node, file: Definition) -> Result<(), Refusal> {
         if self.naming.name(&Named::new(file, &self.hash_key)) == node.definition() {
             return Ok(());
@@ -205,7 +210,7 @@ impl Definitions {
         )))
     }
 
-    /// Takes an admitted definition.
+    /// Loads a config that has been validated.
     pub(crate) fn read(&mut self, node: &Node, definition: Definition) -> Read {
         let new = Named::new(definition, &self.hash_key);
         let is_own = new.whole != self.in_force.whole && new.common == self.in_force.common;
@@ -224,8 +229,8 @@ impl Definitions {
         Read::Stage(Input::Stage(Box::new(staged)), costs)
     }
 
-    /// Gives the definition the name that the other hosts give it, where they differ in keys of one host alone. Returns an input
-    /// for the core if the name changes.
+    /// Switches to the config ID that the other hosts use, if their configs differ only in host-local keys. Returns an
+    /// input for the core if the ID changes.
     pub(crate) fn settle_name(&mut self, now: Time, node: &Node) -> Option<Input> {
         if !self.naming.follow(now, node, &self.in_force) {
             return None;
@@ -248,7 +253,7 @@ impl Definitions {
         }
     }
 
-    /// Brings the staged definition into force, as the core has.
+    /// Activates the staged config after the core has done so.
     pub(crate) fn change(&mut self, node: &Node) {
         self.kept.leaving = self.peers();
         if let Some(staged) = self.staged.take() {
@@ -261,7 +266,8 @@ impl Definitions {
         self.forget_named();
     }
 
-    /// Keeps only those hosts among the leaving ones that the definition does not have. A dead host may return with another address.
+    /// Removes leaving hosts whose name or address appears in the config. A failed host may come back with a different
+    /// address.
     fn forget_named(&mut self) {
         let hosts = &self.in_force.definition.hosts;
         self.kept
@@ -269,7 +275,7 @@ impl Definitions {
             .retain(|address, name| hosts.iter().all(|h| h.gossip != *address && h.name != *name));
     }
 
-    /// Forgets the leaving hosts that have gone; returns whether there were any.
+    /// Removes leaving hosts that are down, and returns whether there were any.
     pub(crate) fn forget_gone(&mut self, node: &Node) -> bool {
         let before = self.kept.leaving.len();
         self.kept.leaving.retain(|_, host| node.hears(host));
@@ -277,10 +283,10 @@ impl Definitions {
     }
 }
 
-/// Effect of a definition that was read.
+/// The result of loading a config.
 pub(crate) enum Read {
-    /// It is in force: it differs only in these keys, which concern this host alone.
+    /// The config is already active, because it differs only in these host-local keys.
     OwnKeys(String),
-    /// The core stages it by this input. The text says what it costs.
+    /// The config must be staged by passing this input to the core. The text describes its impact.
     Stage(Input, String),
 }

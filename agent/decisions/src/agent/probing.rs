@@ -1,4 +1,4 @@
-//! Connects the probes of the router to the core.
+//! Connects the router probes to the core.
 
 use std::net::IpAddr;
 
@@ -10,15 +10,15 @@ use crate::for_core;
 use crate::reachability::{Probe, Traffic, Unresponsive};
 
 impl Agent {
-    /// Whether [`Self::probe`] has anything to do.
+    /// Returns whether [`Self::probe`] has any work to do.
     pub fn is_probing_due(&self, now: Time) -> bool {
         self.reachability.due().is_some_and(|due| now >= due)
             || self.reachability.is_checking()
             || self.wants_answers(now)
     }
 
-    /// Returns the probes to send now, and tells the core the results so far. All received replies must have been passed to
-    /// [`Self::reachability`] before.
+    /// Returns the probes to send now and passes the results so far to the core. All received replies must first be
+    /// passed to [`Self::reachability`].
     pub fn probe(&mut self, now: Time) -> Vec<Probe> {
         let probes = self.reachability.poll(now, self.unresponsive(now));
         let Agent { reachability, node, definitions, .. } = self;
@@ -34,7 +34,7 @@ impl Agent {
         probes
     }
 
-    /// Takes an unsolicited ARP reply for a VIP from a peer.
+    /// Handles an unsolicited ARP reply for a VIP from a peer.
     pub fn heard_peer_by_arp(&mut self, now: Time, host: &str) {
         if self.reachability.is_checking() && self.unresponsive_peers(now).any(|(peer, _)| peer == host) {
             self.reachability.observe(Traffic::PeerArp);

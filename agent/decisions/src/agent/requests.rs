@@ -1,4 +1,4 @@
-//! An operator's requests to an agent: commands, here or by way of another host; a reload; a restart.
+//! Handles operator requests: commands that arrive locally or through another host, reloads and restarts.
 
 use std::time::Duration;
 
@@ -13,30 +13,31 @@ use crate::commands::{self, AdminCommand, Effect};
 use crate::definitions::{RUN_RELOAD, Read};
 use crate::refusal::{Refusal, Said};
 
-/// Time after a standstill in which an agent reads all messages that waited.
+/// Time allowed after a stall for the agent to read all queued messages.
 const WAKING: Duration = Duration::from_millis(200);
 
-/// Sender of a command, who waits for the answer.
+/// The sender of a command, which is waiting for the reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Asker {
-    /// This host's operator, by the number that [`Agent::command`] has returned. An unknown number is the agent's own.
+    /// The local operator, identified by the ID that [`Agent::command`] returned. An unknown ID belongs to a command
+    /// that the agent issued itself.
     Operator(u64),
-    /// Another host, and its number of the command.
+    /// Another host, with the ID that it assigned to the command.
     Host(String, u64),
 }
 
-/// State of the commands.
+/// State of the commands in progress.
 pub(super) struct Requests {
-    /// Number of the last command; each run of an agent begins with another one.
+    /// ID of the last command. Each agent run starts from a different value.
     last: u64,
     pending: Pending<AdminCommand>,
-    /// Number of the commands that bring the applied definition to hosts that were away, and time of the next ones.
+    /// The command ID used to send the applied config to hosts that were offline, and the time of the next attempt.
     updates: (u64, Time),
     /// Time of the last step.
     stepped: Time,
-    /// Time before which an incoming command may have waited for longer than its operator.
+    /// Until this time, an incoming command may have been queued for longer than its operator was willing to wait.
     awake: Time,
-    /// Whether a supervisor ends this agent in the end, whatever the operator says.
+    /// Whether a supervisor will eventually terminate this agent, regardless of operator commands.
     is_stopped: bool,
 }
 
@@ -52,7 +53,7 @@ impl Requests {
         }
     }
 
-    /// Notes a step. Returns whether all messages have been read that waited while this agent stood still.
+    /// Records a step. Returns whether all messages that were queued while this agent was stalled have been read.
     pub(super) fn is_awake(&mut self, now: Time) -> bool {
         if now.since(std::mem::replace(&mut self.stepped, now)) >= PATIENCE {
             self.awake = now + WAKING;
@@ -66,7 +67,8 @@ impl Requests {
 }
 
 impl Agent {
-    /// Takes an operator's command for this host, or the named one. Returns the number of its [`Output::Answer`].
+    /// Submits an operator command for the named host, or for this host if `host` is `None`. Returns the ID that its
+    /// [`Output::Answer`] will carry.
     pub fn command(&mut self, now: Time, host: Option<&str>, command: AdminCommand) -> u64 {
         self.requests.last = self.requests.last.wrapping_add(1);
         let id = self.requests.last;
@@ -78,7 +80,10 @@ impl Agent {
         id
     }
 
-    /// Takes a command that another host passes on. Returns false if its operator may have given up: if not, it comes again.
+    /// Handles a command forwarded by another host.
+    ///
+    /// Returns false and ignores the command if its operator may have timed out. If the operator is still waiting, the
+    /// command will be resent.
     pub fn take_command(&mut self, now: Time, from: String, id: u64, command: AdminCommand) -> bool {
         let is_awaited = self.requests.is_awake(now);
         if is_awaited {
@@ -87,7 +92,7 @@ impl Agent {
         is_awaited
     }
 
-    /// Takes another host's answer to a command.
+    /// Handles another host's reply to a command.
     pub fn take_reply(&mut self, from: &str, id: u64, result: Result<String, String>) {
         if id == self.requests.updates.0 && self.definitions.kept.applied.away.remove(from) {
             self.outputs.push_back(Output::Kept);
@@ -97,12 +102,12 @@ impl Agent {
         self.answer(Asker::Operator(id), result.map_err(Refusal::Failed));
     }
 
-    /// Sends the applied definition to the hosts that have come back without it.
+    /// Sends the applied config to hosts that have come back without it.
     fn update_returned(&mut self, now: Time) {
         self.requests.updates.1 = now + RETRY;
         let away = self.definitions.kept.applied.away.len();
         for host in self.definitions.returned(&self.node) {
-            // The cluster runs by it already.
+            // Force the config, because the cluster is already running with it.
             let command =
                 AdminCommand::Apply { definition: self.definitions.kept.applied.text.clone(), force: true };
             self.outputs.push_back(Output::Command(host, self.requests.updates.0, command));
@@ -119,7 +124,8 @@ impl Agent {
             Ok(Effect::Edit(edit)) => return self.outputs.extend([Output::Kept, Output::Edit(asker, edit)]),
             Ok(Effect::Core(input, mut said)) => {
                 if self.requests.is_stopped && matches!(input, Input::Resume { .. }) {
-                    // A stop cannot be revoked. A start queued behind it follows at once when this agent ends.
+                    // A stop cannot be cancelled, but a start that is queued behind it runs as soon as this agent
+                    // exits.
                     said += "; systemd will still stop this agent when its stop timeout expires, so run `systemctl start \
                          onemac` now to have it started again immediately";
                 }
@@ -130,7 +136,7 @@ impl Agent {
         self.answer(asker, said);
     }
 
-    /// Answers a command after all that it has caused.
+    /// Queues the reply to a command, after all outputs that the command caused.
     pub fn answer(&mut self, asker: Asker, said: Said) {
         self.outputs.push_back(Output::Answer(asker, said));
     }
@@ -153,14 +159,15 @@ impl Agent {
         }
     }
 
-    /// Begins to leave. `by_supervisor` if one has asked for it, and kills this agent after a time.
+    /// Starts a graceful leave. Set `by_supervisor` if a supervisor requested it and will kill this agent after a
+    /// timeout.
     pub fn leave(&mut self, now: Time, by_supervisor: bool) {
         self.requests.is_stopped |= by_supervisor;
         self.handle(now, Input::Leave);
     }
 
-    /// Takes the contents of the definition's file, which [`crate::definitions::Definitions::admit`] has admitted. Returns a sentence
-    /// for the operator.
+    /// Loads a config file that [`crate::definitions::Definitions::admit`] has accepted. Returns a message for the
+    /// operator.
     pub fn reload(&mut self, now: Time, definition: Definition) -> String {
         let before = self.definition();
         let (input, costs) = match self.definitions.read(&self.node, definition) {
@@ -186,7 +193,8 @@ impl Agent {
         }
     }
 
-    /// Fails if another agent could not continue this incarnation by the file. The new program itself refuses an unreadable one.
+    /// Returns an error if a new agent could not resume this incarnation with the given config file. An unreadable file
+    /// is rejected by the new binary itself.
     pub fn ensure_restartable(&self, now: Time, file: Option<Definition>) -> Result<(), Refusal> {
         if self.lease_until.is_none_or(|until| until <= now) {
             let why = "this host is not serving, so it cannot restart in place; use `systemctl restart onemac`, which \

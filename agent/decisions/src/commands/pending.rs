@@ -1,17 +1,17 @@
-//! Commands that are under way to other hosts: each is sent again until its reply comes, or its operator's patience ends.
+//! Tracks commands in flight to other hosts. Each command is resent until a reply arrives or it times out.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use onemac_core::time::Time;
 
-/// Interval and number of attempts to send a command.
+/// The retry interval for commands. `TRIES` is the number of attempts.
 pub const RETRY: Duration = Duration::from_millis(200);
 const TRIES: u32 = 15;
-/// Time for which an operator waits for another host.
+/// How long an operator waits for another host to reply.
 pub const PATIENCE: Duration = RETRY.saturating_mul(TRIES);
 
-/// The commands by their numbers.
+/// Pending commands, keyed by ID.
 #[derive(Debug)]
 pub struct Pending<C>(BTreeMap<u64, Waiting<C>>);
 
@@ -29,17 +29,17 @@ impl<C: Clone> Pending<C> {
         Pending(BTreeMap::new())
     }
 
-    /// Adds a command for another host, which is due at once.
+    /// Adds a command for another host, to be sent immediately.
     pub fn add(&mut self, now: Time, id: u64, host: String, command: C) {
         self.0.insert(id, Waiting { host, command, tries: 0, due: now });
     }
 
-    /// Returns the time at which a command must be sent again, or given up.
+    /// Returns when the next command must be resent or timed out.
     pub fn due(&self) -> Option<Time> {
         self.0.values().map(|waiting| waiting.due).min()
     }
 
-    /// Returns a command that is due, with its number and host; without the command if it is given up.
+    /// Returns the ID, host and command of an entry that is due. The command is `None` if it has timed out.
     pub fn next(&mut self, now: Time) -> Option<(u64, String, Option<C>)> {
         let (&id, waiting) = self.0.iter_mut().find(|(_, waiting)| waiting.due <= now)?;
         if waiting.tries >= TRIES {
@@ -49,7 +49,7 @@ impl<C: Clone> Pending<C> {
         Some((id, waiting.host.clone(), Some(waiting.command.clone())))
     }
 
-    /// Ends a command whose reply has come; returns false if it had ended before.
+    /// Removes a command whose reply has arrived. Returns false if it was no longer pending.
     pub fn replied(&mut self, id: u64) -> bool {
         self.0.remove(&id).is_some()
     }
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_is_sent_until_it_is_answered_or_given_up() {
+    fn retries_command_until_reply_or_timeout() {
         let (mut pending, began) = (Pending::new(), Time::from_millis(1));
         pending.add(began, 1, "b".into(), "drain");
         pending.add(began, 2, "c".into(), "resume");

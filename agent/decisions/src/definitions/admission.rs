@@ -1,4 +1,4 @@
-//! The changes that a new definition may make while the cluster runs.
+//! Validates the changes that a new config may make while the cluster is running.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use onemac_config::{CheckKind, Definition, Mode};
 
 use crate::for_core::{affinity, services};
 
-/// Fails if a service is served now, but would have none of the running hosts.
+/// Returns an error if a service that is currently served would be left without a running host.
 pub fn ensure_served(
     in_force: &Definition,
     new: &Definition,
@@ -22,8 +22,10 @@ pub fn ensure_served(
     ))
 }
 
-/// Fails if the running hosts are at most half of those in force, and more than half of the new ones: the others may run behind a
-/// cut network, and would be a majority too. Half of a pair decides alone anyway.
+/// Returns an error if the running hosts are at most half of the active config but a majority of the new one.
+///
+/// The other hosts may be running behind a network partition, where they would also have a majority. Two-host clusters
+/// are exempt, because one host of a pair can decide alone anyway.
 pub fn ensure_majority(
     in_force: &Definition,
     new: &Definition,
@@ -47,13 +49,13 @@ fn hosts(definition: &Definition) -> Vec<&str> {
     definition.hosts.iter().map(|host| host.name.as_str()).collect()
 }
 
-/// Whether the running hosts are no majority of those before, but of those after.
+/// Returns whether the running hosts are a majority of `after` but not of `before`.
 fn makes_majority(before: &[&str], after: &[&str], running: &[&str]) -> bool {
     let stay = running.iter().filter(|host| after.contains(host)).count();
     before.len() > 2 && running.len() * 2 <= before.len() && stay * 2 > after.len()
 }
 
-/// Returns the services without a running host, and their hosts.
+/// Returns the services that have no running host, each with its configured hosts.
 fn unserved(definition: &Definition, runs: impl Fn(&str) -> bool) -> BTreeMap<String, Vec<String>> {
     let all = || definition.hosts.iter().map(|host| host.name.clone()).collect();
     let hosts = |name: String| {
@@ -69,9 +71,11 @@ fn unserved(definition: &Definition, runs: impl Fn(&str) -> bool) -> BTreeMap<St
     services(definition).into_iter().filter_map(hosts).collect()
 }
 
-/// Fails if a definition changes keys that cannot change while the cluster runs. The service device of the host `me` is now named
-/// `device`, which the file may have adopted. `runs` tells which other hosts run with the definition in force: the rest may return
-/// with another address.
+/// Returns an error if a config changes keys that cannot change while the cluster is running.
+///
+/// `device` is the current name of the service interface on host `me`, which the new file may have adopted. `runs`
+/// returns whether another host is running with the active config. Hosts that are not may come back with a different
+/// address.
 pub fn ensure_reloadable(
     in_force: &Definition,
     new: &Definition,
@@ -102,7 +106,7 @@ pub fn ensure_reloadable(
             "{moved} is still running at its old gossip address and may have connections; nothing was changed. Run \
              `systemctl stop onemac` there, then try again"
         ),
-        // `auto` derives the MAC from the first shared address.
+        // `auto` derives the MAC from the first VIP.
         None if keys.iter().any(|key| key == "mac") => format!(
             "the new file would change the cluster MAC, which is not possible while the cluster is running; nothing was \
              changed. To keep the current one, set `mac: {}`. To change it, stop all agents and start them with the new \
@@ -117,7 +121,7 @@ pub fn ensure_reloadable(
     })
 }
 
-/// Returns the keys of a new definition that only a restart of all agents can change; empty if a reload suffices.
+/// Returns the changed keys that require restarting all agents. The list is empty if a reload is enough.
 pub fn needs_restart(before: &Definition, after: &Definition, me: &str) -> Vec<String> {
     let mut keys = Vec::new();
     let mut differ = |key: &str, differs: bool| {
@@ -132,7 +136,7 @@ pub fn needs_restart(before: &Definition, after: &Definition, me: &str) -> Vec<S
     differ("slices", before.slices != after.slices);
     differ("affinity", before.affinity != after.affinity);
     for service in services(after).iter().filter(|name| services(before).contains(name)) {
-        // Hosts change one after the other: in between, a client would be in different slices on different hosts.
+        // Hosts switch one at a time, so during the change a client would map to different slices on different hosts.
         let differs = affinity(before, service) != affinity(after, service);
         differ(&format!("affinity of {service}"), differs && before.affinity == after.affinity);
     }
@@ -153,8 +157,8 @@ pub fn needs_restart(before: &Definition, after: &Definition, me: &str) -> Vec<S
     keys
 }
 
-/// Refuses a definition that makes this host run commands which the one in force does not have. Otherwise an owner of the secret
-/// on one host could run anything on all.
+/// Rejects a config that would make this host run commands that are not in the active config. Otherwise, anyone with
+/// the secret on one host could run arbitrary commands on all of them.
 pub fn ensure_no_new_commands(ours: &Definition, theirs: &Definition) -> Result<(), String> {
     let known = commands(ours);
     match commands(theirs).into_iter().find(|command| !known.contains(command)) {
@@ -170,13 +174,13 @@ pub fn ensure_no_new_commands(ours: &Definition, theirs: &Definition) -> Result<
 /// How a command is run, which determines its privileges.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Role<'a> {
-    /// As a health check, by this user or by the unprivileged default one.
+    /// As a health check, run by the given user or by the default unprivileged user.
     Check(Option<&'a String>),
-    /// As `on_event`, by the agent's own user.
+    /// As the `on_event` hook, run by the agent's own user.
     Hook,
 }
 
-/// Returns the commands of a config.
+/// Returns all commands in a config.
 fn commands(definition: &Definition) -> BTreeSet<(&[String], Role<'_>)> {
     let checks = definition.services.iter().flat_map(|service| {
         let of_servers = service.backends.iter().flat_map(|backends| {
@@ -199,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_minority_does_not_make_itself_a_majority() {
+    fn rejects_change_that_turns_minority_into_majority() {
         let five = ["a", "b", "c", "d", "e"];
         for (after, running, refused) in [
             (&five[..3], &five[..2], true),
@@ -214,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_unserved_when_none_of_its_hosts_runs() {
+    fn service_is_unserved_without_running_hosts() {
         let host = |n: u8| format!("{{ name: h{n}, gossip: '192.0.2.1{n}:7946', interface: eth0 }}");
         let text = format!(
             "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{}, {}]\n\
@@ -232,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_takes_no_new_command_from_another_one() {
+    fn rejects_new_commands_in_config_from_peer() {
         let parse = |more: &str| {
             let text = format!(
                 "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\n\

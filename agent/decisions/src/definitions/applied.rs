@@ -1,4 +1,4 @@
-//! A definition that `onemac apply` has brought here, kept for the hosts that were away.
+//! Stores a config received through `onemac apply`, for the hosts that were offline at the time.
 
 use std::collections::BTreeSet;
 
@@ -9,23 +9,23 @@ use serde::{Deserialize, Serialize};
 use super::naming::Named;
 use crate::message::VERSION;
 
-/// Limit of remembered names of former definitions; each definition has two.
+/// Maximum number of previous config IDs to remember. Each config has two IDs.
 const FORMER_MAX: usize = 64;
 
-/// The last applied definition, and the hosts that have yet to get it.
+/// The most recently applied config, and the hosts that have not received it yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
-    /// Text of the file, with its comments.
+    /// The contents of the file, including comments.
     pub text: String,
     name: DefinitionId,
-    /// Hosts of the definition that did not run when it was applied.
+    /// Hosts in the config that were not running when it was applied.
     pub away: BTreeSet<String>,
-    /// Names of the definitions that were replaced meanwhile. Any other one is an operator's own work, and stays.
+    /// IDs of the configs that have been replaced since. Any other config was edited by an operator and is left alone.
     former: Vec<DefinitionId>,
 }
 
 impl Applied {
-    /// Notes that `text`, which reads as `new`, replaces the definition in force.
+    /// Records that `text`, which parses to `new`, replaces the active config.
     pub fn replace(&mut self, node: &Node, me: &str, in_force: &Named, (text, new): (&str, &Named)) {
         if self.away.is_empty() {
             self.former.clear();
@@ -38,7 +38,8 @@ impl Applied {
         (self.text, self.name) = (text.into(), new.whole);
     }
 
-    /// Returns what must survive a reboot. The text is left out, because the config file has it and may hold credentials.
+    /// Returns the state that must survive a reboot. The text is omitted, because it is already in the config file and
+    /// may contain credentials.
     pub fn without_text(&self) -> Applied {
         let is_pending = !self.away.is_empty();
         if is_pending { Applied { text: String::new(), ..self.clone() } } else { Applied::default() }
@@ -49,7 +50,8 @@ impl Applied {
         if file.whole == self.name { Applied { text, ..self } } else { Applied::default() }
     }
 
-    /// Forgets the hosts that have returned with another definition than a replaced one, and returns those that need the text now.
+    /// Returns the hosts that have come back and need the text now. Hosts that came back with a config other than a
+    /// replaced one are dropped from the list.
     pub fn returned(&mut self, node: &Node, in_force: &Named) -> Vec<String> {
         let is_former = |host: &String| node.living(host).map(|r| self.former.contains(&r.definition));
         self.away.retain(|host| is_former(host) != Some(false));

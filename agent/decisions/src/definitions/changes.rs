@@ -1,4 +1,4 @@
-//! The changes from one definition to another, in words for the operator.
+//! Describes the differences between two configs for the operator.
 
 use onemac_config::Definition;
 use onemac_core::node::{Follow, Sources};
@@ -6,7 +6,8 @@ use onemac_core::node::{Follow, Sources};
 use super::keys;
 use crate::for_core::{DEFAULT_SERVICE, services, table};
 
-/// Returns a line for each kind of change: hosts, services, other keys, and the clients that get another host when all are well.
+/// Returns one line for each kind of change: hosts, services, other keys, and the share of clients that move to another
+/// host when all hosts are healthy.
 pub fn describe(before: &Definition, after: &Definition) -> Vec<String> {
     let mut lines = Vec::new();
     let mut tell = |what: &str, names: Vec<String>| {
@@ -46,7 +47,8 @@ pub fn describe(before: &Definition, after: &Definition) -> Vec<String> {
     lines
 }
 
-/// Describes the connections that a change breaks: an unlisted `default` follows none of those that it takes over.
+/// Describes the connections that a change will break. An implicit `default` service does not track the connections
+/// that it takes over.
 pub fn breaks(before: &Follow, after: &Follow, sources: &Sources) -> String {
     let Some(from) = sources.get(DEFAULT_SERVICE).filter(|_| !after.services.contains(DEFAULT_SERVICE))
     else {
@@ -67,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_told_by_hosts_services_keys_and_the_clients_that_move() {
+    fn describes_changed_hosts_services_keys_and_moved_clients() {
         let parse = |weights: &[u8], more: &str| {
             let host = |(n, weight)| {
                 format!("{{ name: h{n}, gossip: '192.0.2.1{n}:7946', interface: eth0, weight: {weight} }}")
@@ -94,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn who_falls_to_an_unwritten_default_is_told_what_it_costs() {
+    fn warns_when_ports_move_to_implicit_default_service() {
         let follow = |services: &[&str]| Follow {
             services: services.iter().map(|s| (*s).to_owned()).collect(),
             ..Follow::default()

@@ -7,18 +7,18 @@ use serde::{Deserialize, Serialize};
 
 use super::Named;
 
-/// A config's digest with its generation. The default stands for a host that has none stored yet.
+/// A config's digest and generation. The default value represents a host that has not stored one yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// The digest without the keys that concern one host alone.
+    /// The config digest, excluding host-local keys.
     digest: DefinitionId,
     /// The generation of that config.
     pub generation: Generation,
 }
 
 impl History {
-    /// Returns the history of an agent that starts with this config. Nothing is known about the age of a file that has changed
-    /// while no agent ran, so it starts a new lineage.
+    /// Returns the history for an agent that starts with this config. If the file changed while no agent was running,
+    /// its age is unknown, so it starts a new lineage.
     pub(super) fn continued(self, config: &Named) -> History {
         if self.digest == config.common {
             return self;
@@ -30,7 +30,7 @@ impl History {
         History { digest: config.common, generation: Generation { number: 0, lineage } }
     }
 
-    /// Gives a config that has just come into force by `apply` or `reload` a number above those of all other known configs.
+    /// Gives a config that was just activated by `apply` or `reload` a higher number than all other known configs.
     pub(super) fn advance(&mut self, node: &Node, config: &Named) {
         if std::mem::replace(&mut self.digest, config.common) == config.common {
             return;
@@ -41,7 +41,7 @@ impl History {
         self.adopt(node);
     }
 
-    /// Takes over the highest generation among the hosts with the same config. Returns whether ours has changed.
+    /// Adopts the highest generation among the hosts with the same config. Returns whether ours changed.
     pub(super) fn adopt(&mut self, node: &Node) -> bool {
         let same = node.generations().filter(|(_, is_ours)| *is_ours).map(|(generation, _)| generation);
         let newest = same.fold(self.generation, Ord::max);

@@ -1,7 +1,7 @@
-//! Keys in which two definitions differ. Hosts exchange a short digest of each top-level key, so the operator of a host with
-//! another definition learns where to look.
+//! Finds the keys in which two configs differ. Hosts exchange a short digest of each top-level key, so that an operator
+//! can see where a mismatched config differs.
 
-/// Keys in the order of their digests, which is part of the protocol: new keys are appended.
+/// The keys, in the order of their digests. This order is part of the protocol, so new keys must be appended.
 const KEYS: [&str; 17] = [
     "cluster",
     "secret_file",
@@ -21,10 +21,11 @@ const KEYS: [&str; 17] = [
     "services",
     "router",
 ];
-/// Keys that concern one host alone. Hosts whose definitions differ only in them serve together.
+/// Host-local keys. Hosts whose configs differ only in these keys can serve together.
 const OWN: [&str; 2] = ["metrics", "on_event"];
 
-/// Returns the digests of the keys of a printed definition; 0 for missing ones. Only hosts with one secret and one seed can compare them.
+/// Returns the digest of each key in a serialised config, or 0 for a missing key. Digests are only comparable between
+/// hosts with the same secret and seed.
 pub fn digests(text: &str, hash_key: &[u8; 32]) -> Vec<u32> {
     let section = |key: &str| {
         let begin = text
@@ -42,17 +43,17 @@ pub fn digests(text: &str, hash_key: &[u8; 32]) -> Vec<u32> {
     KEYS.iter().map(|key| section(key).map_or(0, digest)).collect()
 }
 
-/// Returns the keys in which two definitions differ, by their digests; empty if that is unknown.
+/// Compares digests and returns the keys in which two configs differ. The list is empty if that is unknown.
 pub fn differing(ours: &[u32], theirs: &[u32]) -> Vec<&'static str> {
     if ours.first() != theirs.first() && !theirs.is_empty() {
-        // The names of the clusters are equal, or the hosts would ignore each other.
+        // The cluster names must be equal, or the hosts would be ignoring each other.
         return vec!["the `seed` in the secret files"];
     }
     let pairs = KEYS.into_iter().zip(ours.iter().zip(theirs));
     pairs.filter(|(_, (ours, theirs))| ours != theirs).map(|(key, _)| key).collect()
 }
 
-/// Whether two definitions differ, and only in keys that concern one host alone.
+/// Returns whether two configs differ, but only in host-local keys.
 pub fn differ_in_own_keys(ours: &[u32], theirs: &[u32]) -> bool {
     let keys = differing(ours, theirs);
     !keys.is_empty() && keys.iter().all(|key| OWN.contains(key))
@@ -63,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_definitions_differ_in_the_keys_that_say_something_else() {
+    fn detects_differing_keys() {
         let of = |hosts: &str, more: &str| {
             let text = format!("cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{hosts}]\n{more}");
             digests(&onemac_config::parse("a.yaml", &text).unwrap().to_yaml(), &[7; 32])

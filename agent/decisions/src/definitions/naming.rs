@@ -1,7 +1,7 @@
-//! Names of definitions among the hosts: hosts serve together if theirs are equal.
+//! Chooses the ID by which a config is known to other hosts. Hosts serve together only if their config IDs are equal.
 //!
-//! A host of protocol 7 names the whole text. Hosts of later ones leave out the keys that concern one host alone as soon as their
-//! definitions differ in them, and return to the whole text for a host of protocol 7 that has come to stay.
+//! A host with protocol version 7 derives the ID from the full text. Newer hosts exclude host-local keys as soon as
+//! their configs differ in them, and go back to the full text if a version 7 host remains in the cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,41 +15,42 @@ use onemac_core::view::DefinitionId;
 use super::keys;
 use crate::message::VERSION;
 
-/// Time after which a host that has told of no later protocol counts as one of protocol 7: what a host speaks arrives after its
-/// first report.
+/// Time after which a host that has not announced a later protocol version is assumed to use version 7. A host's
+/// version is only learned after its first report.
 const STAYS: Duration = Duration::from_secs(5);
-/// Interval of [`Naming::follow`].
+/// Interval between evaluations in [`Naming::follow`].
 const EVERY: Duration = Duration::from_millis(500);
 
-/// How this host names definitions.
+/// Tracks how this host derives config IDs.
 #[derive(Debug, Default)]
 pub struct Naming {
-    /// Whether keys of one host alone are left out.
+    /// Whether host-local keys are excluded from the ID.
     common: bool,
-    /// Whether a host of protocol 7 lives.
+    /// Whether a host with protocol version 7 is alive.
     has_earlier: bool,
-    /// Time since which one has another definition, or waits for one.
+    /// The time since which such a host has had a different active or staged config.
     waits: Option<Time>,
     due: Time,
 }
 
-/// A definition with its digests. These cover the seed of the client hash: hosts with different seeds would disagree about slices.
+/// A config with its digests. The digests cover the seed of the client hash, because hosts with different seeds would
+/// disagree about slices.
 #[derive(Clone, Debug)]
 pub struct Named {
-    /// The definition.
+    /// The parsed config.
     pub definition: Arc<Definition>,
-    /// Names of its hosts.
+    /// Names of the hosts in the config.
     pub hosts: BTreeSet<String>,
-    /// Name of the whole text, as hosts of protocol 7 compute it.
+    /// The ID of the full text, as computed by hosts with protocol version 7.
     pub whole: DefinitionId,
-    /// Name without the keys that concern one host alone.
+    /// The ID computed without host-local keys.
     pub common: DefinitionId,
-    /// Digests of the keys, which reports carry.
+    /// The per-key digests, which are sent in reports.
     pub keys: Vec<u32>,
 }
 
 impl Named {
-    /// Computes the digests, with the key whose beginning is the seed.
+    /// Computes the digests using `hash_key`, whose first bytes are the seed.
     pub fn new(definition: Definition, hash_key: &[u8; 32]) -> Self {
         let name = |text: &str| {
             let digest = blake3::keyed_hash(hash_key, text.as_bytes());
@@ -64,24 +65,25 @@ impl Named {
 }
 
 impl Naming {
-    /// Names definitions as an agent did by which `last` was in force.
+    /// Derives IDs in the same way as a previous agent whose active config had the ID `last`.
     pub fn continued(last: Option<DefinitionId>, named: &Named) -> Self {
         Naming { common: last != Some(named.whole) && last == Some(named.common), ..Naming::default() }
     }
 
-    /// Returns the name of a definition.
+    /// Returns the ID of a config.
     pub fn name(&self, named: &Named) -> DefinitionId {
         if self.common { named.common } else { named.whole }
     }
 
-    /// Leaves keys of one host alone out, unless a host of protocol 7 lives. Returns whether they are left out.
+    /// Starts excluding host-local keys, unless a host with protocol version 7 is alive. Returns whether they are
+    /// excluded.
     pub fn leave_out_own_keys(&mut self) -> bool {
         self.common |= !self.has_earlier;
         self.due = Time::default();
         self.common
     }
 
-    /// Follows the other hosts of the definition in force. Returns whether it is time to compare names.
+    /// Updates the ID scheme to match the other hosts in the active config. Returns whether it is time to compare IDs.
     pub fn follow(&mut self, now: Time, node: &Node, in_force: &Named) -> bool {
         if now < self.due {
             return false;
@@ -101,7 +103,7 @@ impl Naming {
         true
     }
 
-    /// Decides whether keys of one host alone are left out. `short` is the name without them, if it is another one.
+    /// Decides whether to exclude host-local keys. `short` is the ID without them, if that differs from the full ID.
     fn decide(
         &mut self,
         now: Time,
@@ -125,14 +127,14 @@ impl Naming {
     }
 }
 
-/// Another living host.
+/// A live peer.
 #[derive(Clone, Copy)]
 struct Other<'a> {
-    /// Latest protocol that it speaks.
+    /// The latest protocol version that it supports.
     speaks: u8,
-    /// Digests of its definition's keys.
+    /// The per-key digests of its config.
     keys: &'a [u32],
-    /// Names of its definition in force, and of one that waits.
+    /// The IDs of its active and staged configs.
     names: [Option<DefinitionId>; 2],
 }
 
@@ -141,9 +143,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_keys_are_left_out_where_they_differ_and_no_host_of_protocol_7_needs_them() {
+    fn excludes_differing_local_keys_unless_v7_host_needs_them() {
         let [whole, short, strange] = [1, 2, 3].map(|n| DefinitionId([n; 16]));
-        // Digests in the order of the protocol: the eleventh is that of `metrics`, the tenth that of `hosts`.
+        // Digests are in protocol order, in which `hosts` is the tenth and `metrics` the eleventh.
         let ours = [7; 16];
         let with = |at: usize| {
             let mut keys = ours;

@@ -1,8 +1,8 @@
-//! The part of a report that need not be sent every time: all but its number, the host's state and view, and its
-//! acknowledgements.
+//! The body of a report, which is the part that does not need to be sent with every heartbeat.
 //!
-//! The body has these as they were when it was made; a heartbeat brings the present ones. While many hosts join, each changes its
-//! view all the time, and nothing else.
+//! It covers everything except the sequence number, the host's state and view, and its acknowledgements. The body holds
+//! a snapshot of these from when it was created, and each heartbeat carries their current values. While many hosts are
+//! joining, their views change constantly but nothing else does.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -13,20 +13,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::message::BODY_MAX;
 
-/// Name of one run of an agent: random, so that no earlier recording can contain it.
+/// Identifies one run of an agent. It is random, so it cannot appear in previously captured traffic.
 pub type Run = [u8; 8];
 
-/// Name of a body: the first bytes of its BLAKE3. Making a credible one takes the secret.
+/// Identifies a body by the first bytes of its BLAKE3 hash. Forging one that is accepted requires the secret.
 pub type Digest = [u8; 8];
 
-/// Limit by which an acknowledgement may grow before a new body is made: two bytes of seven bits hold less. A greater number
-/// means a later incarnation, and by how much later.
+/// Limit on how far an acknowledgement may advance before a new body is created, so that the delta fits in two 7-bit
+/// varint bytes. A larger value encodes a later incarnation and how much later it is.
 const GROWTH_MAX: u64 = 1 << 14;
 
-/// Limit of the changes in a heartbeat, in bytes, beyond which a new body is made: a heartbeat is one frame.
+/// Maximum size in bytes of the changes in a heartbeat, which must fit in one frame. Beyond this, a new body is
+/// created.
 const CHANGES_MAX: usize = 550;
 
-/// First byte of the changes: three bits for the state, the others as flags. A view that differs from the body's follows.
+/// The first byte of the changes holds an index into this array in three bits, and flags in the others. If the view
+/// differs from the body's, it follows that byte.
 const STATES: [HostState; 5] =
     [HostState::Joining, HostState::Serving, HostState::Draining, HostState::Leaving, HostState::Left];
 const STATE: u8 = 0b111;
@@ -35,29 +37,29 @@ const CANDIDATE: u8 = 1 << 4;
 const HAS_VIEW: u8 = 1 << 5;
 const OTHER_VIEW: u8 = 1 << 6;
 
-/// Body as it is sent.
+/// A report body in its wire format.
 #[derive(Debug)]
 pub struct Body {
     pub digest: Digest,
     pub bytes: Vec<u8>,
-    /// Run of the agent that sends the body.
+    /// The run ID of the sending agent.
     pub run: Run,
-    /// Runs of other agents known to the sender: a receiver that finds its own one here knows that the body was sent during its
-    /// run.
+    /// The run IDs of other agents known to the sender. A receiver that finds its own ID here knows that the body was
+    /// sent during its current run.
     pub runs: Vec<Run>,
-    /// Report, with number 0. In another host's, `heard` is empty, for only one entry matters here; and state and view are those
-    /// of the last heartbeat.
+    /// The report, with sequence number 0. In a body from another host, `heard` is empty because only one entry matters
+    /// to us, and the state and view are those of the latest heartbeat.
     pub report: Arc<Report>,
-    /// View in `bytes`.
+    /// The view that is encoded in `bytes`.
     view: Option<ViewId>,
     /// Number of hosts that the body acknowledges.
     acknowledged: usize,
-    /// Place of the reading host's acknowledgement.
+    /// Position of the acknowledgement for the receiving host.
     place: Option<Place>,
 }
 
-/// Contents of a body. The receiver borrows the names in `heard`: there are as many as hosts, and while hosts join, every
-/// heartbeat has a new body.
+/// The serialised contents of a body. The receiver borrows the names in `heard` to avoid allocations, because there is
+/// one per host and every heartbeat has a new body while hosts are joining.
 #[derive(Serialize, Deserialize)]
 struct Content<'a> {
     run: Run,
@@ -68,7 +70,7 @@ struct Content<'a> {
 }
 
 impl Body {
-    /// Makes the body of a report; `None` if it is too large.
+    /// Creates the body of a report, or returns `None` if it is too large.
     pub fn new(report: &Report, run: Run, runs: Vec<Run>) -> Option<Self> {
         let mut report = report.clone();
         report.stamp.seq = 0;
@@ -86,7 +88,7 @@ impl Body {
         (body.bytes.len() <= BODY_MAX).then_some(body)
     }
 
-    /// Reads a body with this name, for the host `reader`; `None` if it is malformed.
+    /// Parses a body with the given digest on behalf of host `reader`. Returns `None` if it is malformed.
     pub fn read(digest: Digest, bytes: Vec<u8>, reader: &str) -> Option<Self> {
         let (content, rest): (Content<'_>, _) = postcard::take_from_bytes(&bytes).ok()?;
         let Content { run, runs, report, heard } = content;
@@ -100,8 +102,8 @@ impl Body {
         Some(Body { digest, run, runs, report: Arc::new(report), view, acknowledged, place, bytes })
     }
 
-    /// Returns the changes in a report since the body was made, as bytes for a heartbeat. `None` if the report needs another
-    /// body.
+    /// Encodes the changes in `report` since this body was created, for use in a heartbeat. Returns `None` if the
+    /// report needs a new body.
     pub fn changes(&self, report: &Report) -> Option<Vec<u8>> {
         let base = &self.report;
         if !is_same(report, base) {
@@ -131,8 +133,9 @@ impl Body {
         (changes.len() <= CHANGES_MAX).then_some(changes)
     }
 
-    /// Returns the report of a heartbeat with these changes, for the host that has read the body. `None` if the heartbeat does
-    /// not belong to this body: each incarnation has its own.
+    /// Applies a heartbeat's changes and returns the resulting report, as seen by the host that parsed the body.
+    ///
+    /// Returns `None` if the heartbeat does not belong to this body. Each incarnation has its own body.
     pub fn heard(&mut self, stamp: Stamp, changes: &[u8]) -> Option<Heard> {
         if self.report.stamp.incarnation != stamp.incarnation {
             return None;
@@ -170,7 +173,7 @@ impl Body {
     }
 }
 
-/// Takes the next number; most have two bytes.
+/// Reads the next varint, with a fast path because most are two bytes long.
 fn take_number(bytes: &mut &[u8]) -> Option<u64> {
     let (number, rest) = match **bytes {
         [low, ref rest @ ..] if low < 0x80 => (u64::from(low), rest),
@@ -181,17 +184,17 @@ fn take_number(bytes: &mut &[u8]) -> Option<u64> {
     Some(number)
 }
 
-/// Place of a host's acknowledgement in a body.
+/// The position of a host's acknowledgement in a body.
 #[derive(Clone, Copy, Debug)]
 struct Place {
-    /// Index among all acknowledgements, from 0.
+    /// Zero-based index among all acknowledgements.
     nth: usize,
-    /// Acknowledgement at the time when the body was made.
+    /// The acknowledgement at the time when the body was created.
     was: Stamp,
 }
 
-/// Whether two reports differ in nothing but the contents of a heartbeat. Every field is named, so that a new one cannot be
-/// forgotten.
+/// Returns whether two reports differ only in fields that a heartbeat carries. The destructuring names every field, so
+/// that a new one cannot be overlooked.
 #[rustfmt::skip]
 fn is_same(a: &Report, b: &Report) -> bool {
     let Report {
@@ -206,7 +209,7 @@ fn is_same(a: &Report, b: &Report) -> bool {
         && heard.keys().eq(b.heard.keys())
 }
 
-/// Computes the name of a body.
+/// Computes the digest of a body.
 pub fn digest(bytes: &[u8]) -> Digest {
     let mut digest = Digest::default();
     digest.copy_from_slice(&blake3::hash(bytes).as_bytes()[..8]);

@@ -1,20 +1,21 @@
-//! Additions of protocols 8 and 9 to a body ([`More`], then [`Extras`]), in a form that hosts of protocol 7 ignore.
+//! Encodes the body fields added in protocol versions 8 and 9 ([`More`], then [`Extras`]) so that version 7 hosts
+//! ignore them.
 //!
-//! A body lists the runs of other agents that its sender has heard of, 8 bytes each, and a host of protocol 7 only looks for its
-//! own run there. So the entries after [`MARK`] in that list are an extension: the length of the content in the first 2 bytes
-//! (little-endian), then the content (postcard), filled up with zeros.
+//! A body lists the 8-byte run IDs of the other agents that its sender has heard from, and a version 7 host only looks
+//! for its own ID there. The entries after [`MARK`] in that list can therefore carry an extension. It consists of a
+//! 2-byte little-endian content length, followed by the postcard-encoded content and zero padding.
 
 use onemac_core::report::{Extras, More};
 
 use super::body::Run;
 
-/// Entry before an extension. No run has this name: runs are random.
+/// The entry that marks the start of an extension. Run IDs are random, so none of them has this value.
 const MARK: Run = *b"onemac+8";
 
-/// Everything that a host adds to its reports.
+/// All extension fields that a host adds to its reports.
 pub type Additions = (More, Extras);
 
-/// Appends the extension to the runs of a body.
+/// Appends the extension to a body's list of run IDs.
 pub fn join(mut runs: Vec<Run>, more: &Additions) -> Vec<Run> {
     if *more == Additions::default() {
         return runs;
@@ -31,7 +32,7 @@ pub fn join(mut runs: Vec<Run>, more: &Additions) -> Vec<Run> {
     runs
 }
 
-/// Reads the extension from the runs of a body; the default if it is missing or unreadable.
+/// Decodes the extension from a body's list of run IDs. Returns the default if it is missing or malformed.
 pub fn of(list: &[Run]) -> Additions {
     let Some(begin) = list.iter().position(|run| *run == MARK) else { return Additions::default() };
     let bytes = list[begin + 1..].as_flattened();
@@ -47,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_extension_is_read_again_and_hides_no_run() {
+    fn extension_round_trips_and_preserves_run_ids() {
         let extras = Extras { self_check_failed: true, generation: None };
         let more = (More { speaks: 9, ..More::default() }, extras);
         let runs = vec![[1; 8], [2; 8]];
@@ -61,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn an_extension_of_protocol_8_has_no_extras() {
+    fn v8_extension_has_no_extras() {
         let more = More { speaks: 8, ..More::default() };
         let content = postcard::to_stdvec(&more).unwrap();
         let mut cell = [0xff; 8];

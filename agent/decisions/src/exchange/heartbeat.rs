@@ -1,4 +1,4 @@
-//! A heartbeat as bytes, with the hosts whose messages do not arrive.
+//! The wire format of a heartbeat, including the list of hosts whose messages do not arrive.
 
 use onemac_core::report::{Part, Stamp};
 
@@ -6,36 +6,37 @@ use super::body::{Body, Digest};
 use super::pieces;
 use crate::message::Header;
 
-// Kinds of messages: the byte after the header.
+// Message types, stored in the byte after the header.
 /// A heartbeat.
 pub const HEARTBEAT: u8 = 0;
 /// A heartbeat with its body.
 pub const HEARTBEAT_WITH_BODY: u8 = 1;
-/// A piece of a body.
+/// A fragment of a body.
 pub const PIECE: u8 = 2;
 
-/// Limit of hosts in a heartbeat's list of missing messages, whose length takes one byte.
+/// Maximum number of hosts in a heartbeat's list of missing messages, whose length field is one byte.
 pub const MISSING_MAX: usize = 255;
 
-/// Part of another host's messages that does not arrive here; the worst case is last.
+/// Which of another host's messages do not reach this host, ordered from least to most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Missing {
-    /// Frames: only datagrams arrive.
+    /// Frames are missing, and only datagrams arrive.
     Frames,
-    /// The body, or the proof that the messages are recent.
+    /// The body is missing, or the proof that the messages are recent.
     Body,
-    /// All direct messages: other hosts relay them.
+    /// All direct messages are missing, and other hosts relay them.
     Direct,
-    /// All messages, or a body that other hosts should relay.
+    /// All messages are missing, or a body that other hosts should relay.
     Everything,
 }
 
 const ALL: [Missing; 4] = [Missing::Frames, Missing::Body, Missing::Direct, Missing::Everything];
 
-/// Mask of a host's tag; the other two bits hold a [`Missing`].
+/// Bit mask for a host's tag. The remaining two bits hold a [`Missing`].
 const TAG: u16 = !3;
 
-/// Returns the two bytes that stand for a host in the list of missing messages. Two hosts with one tag get more than they need.
+/// Returns the two-byte tag that identifies a host in the list of missing messages. If two hosts have the same tag, the
+/// only effect is some unnecessary messages.
 pub fn tag(host: &str) -> u16 {
     let hash = blake3::hash(host.as_bytes());
     u16::from_le_bytes([hash.as_bytes()[0], hash.as_bytes()[1]]) & TAG
@@ -44,14 +45,14 @@ pub fn tag(host: &str) -> u16 {
 /// Contents of a heartbeat.
 #[derive(Clone, Debug)]
 pub struct Heartbeat {
-    /// Version of the protocol.
+    /// The protocol version.
     pub version: u8,
     pub stamp: Stamp,
     pub part: Part,
     pub digest: Digest,
-    /// Missing messages, by tag of their sender.
+    /// Missing messages, identified by the tag of their sender.
     pub missing: Vec<(u16, Missing)>,
-    /// Changes since the body was made ([`Body::changes`]).
+    /// Changes since the body was created ([`Body::changes`]).
     pub changes: Vec<u8>,
 }
 
@@ -70,7 +71,7 @@ impl Heartbeat {
         bytes
     }
 
-    /// Reads a heartbeat; returns the bytes after it too.
+    /// Parses a heartbeat and returns it along with the remaining bytes.
     pub fn read<'a>(header: &Header<'_>, bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
         let (digest, bytes) = bytes.split_first_chunk()?;
         let (count, bytes) = bytes.split_first()?;
@@ -86,7 +87,7 @@ impl Heartbeat {
         Some((Heartbeat { version, stamp, part, digest: *digest, missing, changes: changes.to_vec() }, rest))
     }
 
-    /// Returns the messages that carry this heartbeat, and its body, none larger than `room`.
+    /// Returns the messages that carry this heartbeat and its body, each at most `room` bytes long.
     pub fn messages(&self, host: &str, body: Option<&Body>, room: usize) -> Vec<Vec<u8>> {
         let Some(body) = body else { return vec![self.write(host, HEARTBEAT)] };
         let mut whole = self.write(host, HEARTBEAT_WITH_BODY);
