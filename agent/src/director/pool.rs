@@ -1,40 +1,43 @@
-//! The real servers of a service as they are now, and their shares of the clients.
+//! The current state of a service's real servers, and each one's share of the clients.
 
 use std::net::{IpAddr, SocketAddr};
 
 use onemac_config::{Backends, Check, Method, Quorum, ServerAddress, Service};
 use onemac_core::sight::{IpVersion, PerVersion};
 
-/// Warmth of a server that has reached its whole weight, see [`Server::warmth`].
+/// Value of [`Server::warmth`] for a server that has reached its full weight.
 pub const WARM: u16 = 1000;
 
-/// A server by the name of its service and its [text](Server::text).
+/// Identifies a server by its service name and its [textual address](Server::text).
 pub type Key = (String, String);
 
-/// A real server, by the definition and with its present state.
+/// A real server's configuration and current state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
     pub address: ServerAddress,
-    /// Its port where that differs from the service's.
+    /// The server's port, if it differs from the service's.
     pub port: Option<u16>,
-    /// Its share in proportion to the others': the definition's, or the operator's. 0: drained, it keeps its connections.
+    /// Relative weight, from the configuration or set by an operator. A server with weight 0 is drained and keeps its
+    /// existing connections.
     pub weight: u16,
     pub u_threshold: u32,
     pub l_threshold: u32,
-    /// Result of its check; true without a check.
+    /// Result of the health check. Always true if there is no check.
     pub healthy: bool,
-    /// Part of its weight that it has reached since it became healthy (`slow_start`), in thousandths: 0 to [`WARM`].
+    /// Fraction of its weight that the server has reached since it became healthy (`slow_start`), in thousandths from 0
+    /// to [`WARM`].
     pub warmth: u16,
-    /// Part of its weight that it asks for because of its load (`feedback`), in per cent; 0: no new clients.
+    /// Percentage of its weight that the server requests based on its load (`feedback`). At 0 it gets no new clients.
     pub wants: u8,
-    /// Whether an operator has removed it: it is kept for the connections that it has.
+    /// Whether an operator has removed the server. It stays in the list for the sake of its existing connections.
     pub removed: bool,
-    /// Whether its machine has fallen silent: its connections are over, even if its clients do not know.
+    /// Whether the server's machine has stopped responding. Its connections are lost, even if the clients have not
+    /// noticed yet.
     pub gone: bool,
 }
 
 impl Server {
-    /// A server that gets no new clients: it is kept for the connections that it has.
+    /// Creates a removed server, which gets no new clients but keeps its existing connections.
     pub fn removed(address: ServerAddress, port: Option<u16>) -> Self {
         Server {
             address,
@@ -50,7 +53,7 @@ impl Server {
         }
     }
 
-    /// Address and port as operators write them.
+    /// Formats the address and port the way operators write them.
     pub fn text(&self) -> String {
         print(self.address, self.port)
     }
@@ -60,17 +63,17 @@ impl Server {
     }
 }
 
-/// The IP address of a server; `None` for `local`.
+/// Returns the IP address of a server, or `None` for `local`.
 pub fn ip(address: ServerAddress) -> Option<IpAddr> {
     if let ServerAddress::Ip(ip) = address { Some(ip) } else { None }
 }
 
-/// Addresses of the definition's servers, the sorry server's last.
+/// Returns the addresses of the configured servers, with the sorry server last.
 pub fn addresses(backends: &Backends) -> impl Iterator<Item = ServerAddress> {
     backends.servers.iter().map(|server| server.address).chain(backends.sorry.map(|sorry| sorry.address))
 }
 
-/// The check of a server: its own, else that of all servers.
+/// Returns a server's own health check, falling back to the check shared by all servers.
 pub fn check_of(service: &Service, server: (ServerAddress, Option<u16>)) -> Option<&Check> {
     let backends = service.backends.as_ref()?;
     let defined = backends.servers.iter().find(|known| (known.address, known.port) == server);
@@ -78,7 +81,7 @@ pub fn check_of(service: &Service, server: (ServerAddress, Option<u16>)) -> Opti
     own.or(backends.check.as_ref()).or(service.check.as_ref())
 }
 
-/// A real server as operators write it, with its port where that differs from the service's.
+/// Formats a real server the way operators write it, including the port if it differs from the service's.
 pub fn print(address: ServerAddress, port: Option<u16>) -> String {
     match (address, port) {
         (ServerAddress::Local, None) => "local".into(),
@@ -88,24 +91,24 @@ pub fn print(address: ServerAddress, port: Option<u16>) -> String {
     }
 }
 
-/// A server, with its share of the new clients at this moment.
+/// A server and its current share of new clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     pub address: ServerAddress,
     pub port: Option<u16>,
-    /// Weight for the clients of each IP version. 0: no new clients; it keeps the connections that it has.
+    /// Weight for each IP version. At 0, the server gets no new clients but keeps its existing connections.
     pub weight: PerVersion<u16>,
-    /// The weight that it gets back when it is healthy again.
+    /// The weight that the server returns to once it is healthy again.
     pub usual_weight: u16,
     pub u_threshold: u32,
     pub l_threshold: u32,
-    /// Whether the clients that `persistence` holds there stay: those of a drained server do.
+    /// Whether clients bound to this server by `persistence` stay on it. This is true for a drained server.
     pub keeps_clients: bool,
-    /// Whether its connections are over.
+    /// Whether the server is down, so that its connections are lost.
     pub gone: bool,
 }
 
-/// The servers of the definition, all of them healthy.
+/// Returns the configured servers, all marked as healthy.
 pub fn defined(backends: &Backends) -> Vec<Server> {
     let server = |s: &onemac_config::Server| Server {
         weight: s.weight,
@@ -117,7 +120,8 @@ pub fn defined(backends: &Backends) -> Vec<Server> {
     backends.servers.iter().map(server).collect()
 }
 
-/// Whether as many servers are healthy as the definition demands (`quorum`). Drained ones do not count: they take no clients.
+/// Returns whether enough servers are healthy to satisfy the configured `quorum`. Drained servers do not count, because
+/// they take no clients.
 pub fn has_quorum(backends: &Backends, servers: &[Server]) -> bool {
     let weights = servers.iter().filter(|s| s.healthy && s.weight > 0).map(|s| u32::from(s.weight));
     match backends.quorum {
@@ -126,7 +130,8 @@ pub fn has_quorum(backends: &Backends, servers: &[Server]) -> bool {
     }
 }
 
-/// A quorum without hysteresis, which holds until it is lost, or there again if it is `lost`.
+/// Resolves the hysteresis into a plain threshold: the lower one while the quorum is held, or the upper one needed to
+/// regain it if it is `lost`.
 pub fn quorum_at_present(quorum: Quorum, lost: bool) -> Quorum {
     match quorum {
         Quorum::Weight { weight, hysteresis } if lost => {
@@ -139,7 +144,8 @@ pub fn quorum_at_present(quorum: Quorum, lost: bool) -> Quorum {
     }
 }
 
-/// Servers that get new clients of either IP version while too few are healthy, in words; `None` while enough are.
+/// Describes which servers get the new clients of either IP version while too few are healthy. Returns `None` if enough
+/// are healthy.
 pub fn last_resort(backends: &Backends, servers: &[Server]) -> Option<String> {
     let takes = |version| {
         let of_version =
@@ -157,11 +163,12 @@ pub fn last_resort(backends: &Backends, servers: &[Server]) -> Option<String> {
     IpVersion::BOTH.into_iter().find_map(takes)
 }
 
-/// The share of each server. All servers are in the list, and the sorry server when it takes clients.
+/// Computes each server's share. The result lists all servers, plus the sorry server if it is taking clients.
 ///
-/// With fewer healthy servers than `quorum` the sorry server takes the clients. Without one the healthy servers go on.
-/// If none is healthy that serves clients of an IP version, the sorry server takes these; without one all go on as if
-/// they were healthy: the checks may be wrong, and no other server would answer.
+/// If fewer servers than `quorum` are healthy, the sorry server takes the clients. Without a sorry server, the healthy
+/// servers keep serving. If no server for an IP version is healthy, the sorry server takes the clients of that version.
+/// Without a sorry server, all servers are then treated as healthy, because the checks may be wrong and there is no
+/// other server to use.
 pub fn targets(backends: &Backends, servers: &[Server]) -> Vec<Target> {
     let target = |address, port| Target {
         address,
@@ -189,7 +196,7 @@ pub fn targets(backends: &Backends, servers: &[Server]) -> Vec<Target> {
         let all_are_ill = none_is_well && of_version().any(|s| !s.removed);
         let sorry = backends.sorry.filter(|sorry| serves(sorry.address));
         if let Some(sorry) = sorry.filter(|_| all_are_ill || !has_quorum(backends, servers)) {
-            // The sorry server may be one of the servers.
+            // The sorry server may also be one of the regular servers.
             let is_sorry = |t: &Target| (t.address, t.port) == (sorry.address, sorry.port);
             let at = targets.iter().position(is_sorry).unwrap_or_else(|| {
                 targets.push(target(sorry.address, sorry.port));
@@ -197,11 +204,11 @@ pub fn targets(backends: &Backends, servers: &[Server]) -> Vec<Target> {
             });
             (targets[at].u_threshold, targets[at].l_threshold) = (0, 0);
             *targets[at].weight.of_mut(version) = 1;
-            // The sorry server takes the clients of the others too.
+            // The sorry server also takes over the other servers' persistent clients.
             targets.iter_mut().for_each(|target| target.keeps_clients = false);
             continue;
         }
-        // If no server asks for clients, all get their whole share.
+        // If all servers request 0 %, ignore the feedback and use their full weights.
         let is_willing = |s: &Server| s.healthy && s.weight > 0 && s.wants > 0;
         let none_is_willing = !of_version().any(is_willing);
         for (server, target) in servers.iter().zip(&mut targets).filter(|(s, _)| serves(s.address)) {
@@ -215,12 +222,13 @@ pub fn targets(backends: &Backends, servers: &[Server]) -> Vec<Target> {
     targets
 }
 
-/// Whether clients of an IP version can be sent on to this address. A tunnel takes both.
+/// Returns whether clients of an IP version can be forwarded to this address. A tunnel supports both versions.
 pub fn serves(method: Method, address: ServerAddress, version: IpVersion) -> bool {
     method == Method::Tunnel || ip(address).is_none_or(|ip| ip.is_ipv4() == (version == IpVersion::V4))
 }
 
-/// The weight that a server has reached, of that which it wants: at least 1, unless it is drained or wants nothing.
+/// Returns a server's weight after applying slow start and feedback. It is at least 1, unless the server is drained or
+/// requests 0 %.
 fn reached(server: &Server) -> u16 {
     let part = u64::from(server.warmth.min(WARM)) * u64::from(server.wants.min(100));
     let reached = u64::from(server.weight) * part / (u64::from(WARM) * 100);
@@ -237,9 +245,9 @@ mod tests {
         example::web(&format!("method: direct, {more}, servers: {servers}")).backends.unwrap()
     }
 
-    /// As with the kernel's IPVS; a removed or unhealthy one has left the table there.
+    /// This matches IPVS, where removed and unhealthy servers are no longer in the table.
     #[test]
-    fn a_drained_server_keeps_the_clients_that_persistence_holds() {
+    fn drained_server_keeps_persistent_clients() {
         let backends = backends("persistence: 300s");
         let mut servers = defined(&backends);
         let keeps = |servers: &[Server]| -> Vec<bool> {
@@ -259,16 +267,16 @@ mod tests {
     }
 
     #[test]
-    fn ill_servers_get_nothing_new_unless_all_are_ill() {
+    fn unhealthy_servers_get_no_clients_unless_all_are_unhealthy() {
         let backends = backends("quorum: 1");
         assert_eq!(weights(&backends, [true, true]), [10, 20]);
         assert_eq!(weights(&backends, [false, true]), [0, 20]);
         assert_eq!(weights(&backends, [false, false]), [10, 20]);
     }
 
-    /// As keepalived counts.
+    /// This matches the behaviour of keepalived.
     #[test]
-    fn a_quorum_of_weights_is_lost_late_and_there_again_late() {
+    fn weight_quorum_has_hysteresis() {
         let backends = backends("quorum: { weight: 20, hysteresis: 5 }");
         let has = |lost: bool, healthy: [bool; 2], weight: u16| {
             let mut servers = defined(&backends);
@@ -282,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sorry_server_takes_over_below_the_quorum() {
+    fn sorry_server_takes_over_below_quorum() {
         let backends = backends("quorum: 2, sorry: { address: 192.0.2.99 }");
         let resort = |healthy: bool| {
             let mut servers = defined(&backends);
@@ -295,7 +303,7 @@ mod tests {
         assert_eq!(weights(&backends, [false, false]), [0, 0, 1]);
     }
 
-    /// Healthy servers of IPv6 are of no use to a client of IPv4.
+    /// Healthy IPv6 servers cannot serve IPv4 clients.
     #[test]
     fn each_ip_version_has_its_own_last_resort() {
         let weights = |sorry: &str| -> Vec<(u16, u16)> {
@@ -315,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_warms_up_from_one_to_its_weight() {
+    fn slow_start_ramps_from_one_to_full_weight() {
         let backends = backends("slow_start: 10s");
         let mut servers = defined(&backends);
         servers[1].warmth = 0;
@@ -327,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_gets_what_it_wants_unless_nobody_wants_anything() {
+    fn feedback_scales_weights_unless_all_are_zero() {
         let backends = backends("quorum: 1");
         let weights = |wants: [u8; 2]| -> Vec<u16> {
             let mut servers = defined(&backends);

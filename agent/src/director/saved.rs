@@ -1,4 +1,5 @@
-//! State of real servers for the next agent, so that it changes nothing when it starts: a file in the run directory.
+//! Real server state saved to a file in the run directory, so that the next agent can start without changing the
+//! forwarding.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,15 +18,16 @@ use crate::storage::files::{self, boot};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Saved {
-    /// ID of the boot, which ends all connections, and changes at run time with them.
+    /// Boot ID. A reboot closes all connections, so it also discards the runtime changes.
     boot: String,
     pub changes: Changes,
     pub ill: BTreeSet<Key>,
-    /// Servers that a reload has removed, and that had connections.
+    /// Servers that were removed by a reload while they still had connections.
     #[serde(default)]
     pub former: BTreeSet<Key>,
     neighbours: Vec<(IpAddr, [u8; 6])>,
-    /// Whether this agent continues the incarnation of the one that wrote the file: then servers that were healthy still are.
+    /// Whether this agent resumes the incarnation of the agent that wrote the file. If so, servers that were healthy
+    /// are assumed to still be healthy.
     #[serde(skip)]
     pub continued: bool,
 }
@@ -45,7 +47,7 @@ impl Saved {
         Saved { boot: boot(), changes, ill, former, neighbours, continued: false }
     }
 
-    /// Reads the file; the result is empty if there is no file of this boot that can be read.
+    /// Reads the file. Returns the empty state if there is no readable file from the current boot.
     pub fn load(run_dir: &Path) -> Self {
         files::read(&path(run_dir)).filter(|saved: &Saved| saved.boot == boot()).unwrap_or_default()
     }
@@ -64,7 +66,7 @@ impl Saved {
         self.neighbours.iter().map(|(address, mac)| (*address, (*mac).into())).collect()
     }
 
-    /// The servers of a service as the last agent knew them.
+    /// Returns the servers of a service as last known to the previous agent.
     fn servers(&self, service: &onemac_config::Service) -> Vec<pool::Server> {
         let mut servers = self.changes.servers_and_former(service, &self.former);
         for server in &mut servers {
@@ -73,13 +75,13 @@ impl Saved {
         servers
     }
 
-    /// Virtual services for the kernel's IPVS at the start, with the same servers.
+    /// Returns the initial IPVS virtual services, built from the saved servers.
     pub fn virtual_services(&self, definition: &Definition) -> Vec<VirtualService> {
         let of = |service| virtual_services::of(&definition.vips, service, &self.servers(service));
         definition.services.iter().flat_map(of).collect()
     }
 
-    /// The rules' forwarding at the start: the same as by the last agent, if nothing has changed since.
+    /// Returns the initial forwarding rules, which match the previous agent's if nothing has changed since.
     pub fn forwards(&self, definition: &Definition, hosts: &Hosts, found: Neighbours) -> Vec<Forward> {
         let mut neighbours = self.neighbours();
         neighbours.extend(found);
@@ -96,9 +98,9 @@ mod tests {
     use super::*;
     use crate::director::example;
 
-    /// The number of a removed server is in the marks of its connections.
+    /// A removed server's ID is still stored in the marks of its connections.
     #[test]
-    fn the_rules_know_a_removed_server_after_a_restart() {
+    fn removed_server_stays_in_rules_after_restart() {
         let definition = example::forwarding("method: direct, servers: [{ address: 192.0.2.21 }]");
         let former = [("web".to_owned(), "192.0.2.22".to_owned())].into();
         let saved = Saved::new(Changes::default(), BTreeSet::new(), former, &Neighbours::new());

@@ -1,4 +1,4 @@
-//! TCP segments of test connections: made by hand, and read from the wire.
+//! Builds and parses the raw TCP segments of probe connections.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -13,13 +13,13 @@ use socket2::SockFilter;
 
 use crate::kernel::packet_filter::{is, take};
 
-/// The length of a frame's header.
+/// Length of an Ethernet header.
 pub const ETHERNET: usize = 14;
 const IPV4: usize = 20;
 const IPV6: usize = 40;
 const TCP: usize = 20;
 
-/// A segment without data.
+/// A TCP segment with no payload.
 #[derive(Clone, Copy, Debug)]
 pub struct Segment {
     pub from: SocketAddr,
@@ -29,7 +29,7 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// The segment as an IP packet; `None` where the two ends are of different IP versions.
+    /// Encodes the segment as an IP packet. Returns `None` if the two endpoints have different IP versions.
     pub fn packet(&self) -> Option<Vec<u8>> {
         let header = if self.to.is_ipv4() { IPV4 } else { IPV6 };
         let mut packet = vec![0; header + TCP];
@@ -70,12 +70,12 @@ impl Segment {
     }
 }
 
-/// A packet as a frame from one machine to another.
+/// Wraps an IP packet in an Ethernet frame.
 pub fn frame(from: MacAddr, to: MacAddr, packet: &[u8]) -> Vec<u8> {
     [&to.0[..], &from.0, &ethertype(packet), packet].concat()
 }
 
-/// The ethertype of an IP packet.
+/// Returns the EtherType for an IP packet.
 pub fn ethertype(packet: &[u8]) -> [u8; 2] {
     if is_ipv4(packet) { [0x08, 0x00] } else { [0x86, 0xdd] }
 }
@@ -84,15 +84,15 @@ pub fn is_ipv4(packet: &[u8]) -> bool {
     packet.first().is_some_and(|first| first >> 4 == 4)
 }
 
-/// A server's acceptance of a connection.
+/// A SYN-ACK from a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Accepted {
     pub by: SocketAddr,
-    /// The sequence number of the segment that asked for the connection, and one.
+    /// The acknowledgement number, which is the SYN's sequence number plus one.
     pub acknowledged: u32,
 }
 
-/// Reads an IP packet; `None` if it accepts no connection.
+/// Parses an IP packet. Returns `None` if it is not a SYN-ACK.
 pub fn read(packet: &[u8]) -> Option<Accepted> {
     let (from, segment): (IpAddr, Vec<u8>) = if is_ipv4(packet) {
         let ip = Ipv4Packet::new(packet)?;
@@ -109,10 +109,11 @@ pub fn read(packet: &[u8]) -> Option<Accepted> {
     Some(Accepted { by: SocketAddr::new(from, tcp.get_source()), acknowledged: tcp.get_acknowledgement() })
 }
 
-/// Socket filter for packets that [`read`] can use, on any kind of device: a director's device has many others.
+/// Returns a socket filter that passes only the packets that [`read`] can use, since a director's interface carries a
+/// lot of other traffic. It works on any type of interface.
 pub fn accepting() -> [SockFilter; 16] {
     const ACCEPTS: u32 = 0x12;
-    // From the IP header on.
+    // Offsets are relative to the IP header.
     let load = |mode: u32, at: i32| {
         let at = (libc::SKF_NET_OFF + at) as u32;
         SockFilter::new((libc::BPF_LD | libc::BPF_B | mode) as u16, 0, 0, at)
@@ -146,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_segment_that_accepts_a_connection_says_something() {
+    fn parses_only_syn_ack_segments() {
         for (from, to) in [("192.0.2.11:2000", "192.0.2.53:80"), ("[2001:db8::11]:2000", "[2001:db8::53]:80")]
         {
             let (from, to) = (from.parse().unwrap(), to.parse().unwrap());
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_packets() {
+    fn corrupt_packets_do_not_panic() {
         let ends = [("192.0.2.11:80", "192.0.2.53:2000"), ("[2001:db8::11]:80", "[2001:db8::53]:2000")];
         let flags = TcpFlags::SYN | TcpFlags::ACK;
         let packet = |(from, to): (&str, &str)| {

@@ -1,4 +1,4 @@
-//! State of one real server as this host knows it, and its effect on the weight.
+//! The health of one real server as seen by this host, and its effect on the server's weight.
 
 use std::time::Duration;
 
@@ -12,30 +12,30 @@ use super::neighbours::Heard;
 use super::pool::{Server, WARM};
 use crate::control::messages::{HELD_OUT, UNTRIED};
 
-/// Time for which a server must be unhealthy before that is reported.
+/// How long a server must be unhealthy before it is reported.
 const TOLD: Duration = Duration::from_secs(2);
-/// Number of steps in which a server that warms up reaches its weight.
+/// Number of steps in which slow start ramps a server up to its full weight.
 const STEPS: u16 = 10;
 
-/// State of one server; by default of one that has not been tried yet.
+/// Health state of one server. The default is a server that has not been checked yet.
 #[derive(Default)]
 pub struct ServerHealth {
     pub health: Option<Health>,
-    /// Whether clients would get its answers, if it can be tested in the name of one.
+    /// Whether the server's replies would reach clients, if client probes are possible for it.
     pub as_client: Option<Health>,
-    /// Last error of its check.
+    /// Most recent health check error.
     pub why: Option<String>,
-    /// Time at which it became healthy again.
+    /// Time at which the server last recovered.
     pub rose: Option<Time>,
-    /// Part of its weight that it asks for, in per cent, if its check tells one.
+    /// Percentage of its weight that the server requests, if its health check provides feedback.
     pub wants: Option<u8>,
-    /// Time since which it has been unhealthy, and whether that was reported.
+    /// When the server became unhealthy, and whether that has been reported.
     pub ill: Option<(Time, bool)>,
 }
 
 impl ServerHealth {
-    /// Whether an operator is to be told now that it has become unhealthy (true) or healthy (false). Short failures are
-    /// not reported: the MAC address of a new server is not known at once.
+    /// Returns the health change to report to operators now, if any: `true` for unhealthy and `false` for healthy.
+    /// Brief failures are not reported, because it takes a moment to resolve a new server's MAC address.
     pub fn change_to_tell(&mut self, now: Time, ill: bool) -> Option<bool> {
         match (&mut self.ill, ill) {
             (None, true) => self.ill = Some((now, false)),
@@ -76,14 +76,16 @@ impl ServerHealth {
     }
 }
 
-/// Part of its weight that a server has reached, in steps, since each is a change of the rules.
+/// Returns the fraction of its weight that a server has reached during slow start. It rises in discrete steps because
+/// each one requires a rule update.
 pub fn warmth(rose: Option<Time>, slow_start: Option<Duration>, now: Time) -> u16 {
     let (Some(rose), Some(whole)) = (rose, slow_start) else { return WARM };
     let step = now.since(rose).as_millis() * u128::from(STEPS) / whole.as_millis().max(1);
     u16::try_from(step).unwrap_or(STEPS).min(STEPS) * (WARM / STEPS)
 }
 
-/// Rounds a percentage to tens, so that small changes have no effect, and all directors mostly see the same.
+/// Rounds a percentage to a multiple of ten, so that small fluctuations have no effect and all directors usually see
+/// the same value.
 pub fn in_tens(percentage: u8) -> u8 {
     match percentage {
         0 => 0,

@@ -1,4 +1,4 @@
-//! Traffic of real servers by way of each director, and by way of all of them: each director tells the others its part.
+//! Per-director and cluster-wide traffic statistics of real servers. Each director sends its own counts to the others.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 use super::updates::Servers;
 use crate::control::messages::{Backend, ClusterShare, Traffic};
 
-/// Interval at which each director tells its part, and time for which that counts.
+/// Interval at which each director reports its counts, and how long a report remains valid.
 pub const INTERVAL: Duration = Duration::from_secs(2);
 const COUNTS: Duration = Duration::from_secs(15);
-/// Maximum number of servers in a message, of at most some 150 bytes each.
+/// Maximum number of servers per message. Each takes up to about 150 bytes.
 const IN_MESSAGE: usize = 200;
 
-/// One real server by way of one director.
+/// Statistics of one real server as seen by one director.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Share {
     service: String,
@@ -26,7 +26,7 @@ pub struct Share {
     per_second: Numbers,
 }
 
-/// Connections; packets and bytes there; the same back.
+/// Connections, inbound packets and bytes, and outbound packets and bytes.
 type Numbers = [Option<u64>; 5];
 
 fn numbers(of: &Traffic) -> Numbers {
@@ -37,7 +37,7 @@ fn traffic([connections, packets_in, bytes_in, packets_out, bytes_out]: Numbers)
     Traffic { connections, packets_in, bytes_in, packets_out, bytes_out }
 }
 
-/// This director's part for the others, in messages that fit.
+/// Returns this director's statistics for the other directors, split into message-sized chunks.
 pub fn own(told: &BTreeMap<String, Servers>) -> Vec<Vec<Share>> {
     let share = |(service, backend): (&String, &Backend)| Share {
         service: service.clone(),
@@ -53,10 +53,10 @@ pub fn own(told: &BTreeMap<String, Servers>) -> Vec<Vec<Share>> {
     all.chunks(IN_MESSAGE).map(<[Share]>::to_vec).collect()
 }
 
-/// A director, a service, and the address and port of a real server.
+/// Key consisting of a director, a service, and the address and port of a real server.
 type Of = (String, String, String, Option<u16>);
 
-/// Shares that the other directors have told.
+/// Statistics reported by the other directors.
 #[derive(Debug, Default)]
 pub struct Others(BTreeMap<Of, (Time, Share)>);
 
@@ -69,14 +69,14 @@ impl Others {
         }
     }
 
-    /// Those of the hosts that have told nothing recently.
+    /// Returns the hosts among `hosts` that have not reported recently.
     pub fn silent<'a>(&self, now: Time, hosts: impl Iterator<Item = &'a str>) -> Vec<String> {
         let told =
             |host: &str| self.0.iter().any(|((from, ..), (at, _))| from == host && now.since(*at) < COUNTS);
         hosts.filter(|host| !told(host)).map(str::to_owned).collect()
     }
 
-    /// Sum of this director's part and those that the hosts have told.
+    /// Returns the sum of this director's statistics and those reported by `hosts`.
     pub fn sum(&self, now: Time, service: &str, own: &Backend, hosts: &[&str]) -> ClusterShare {
         let is_it = |share: &&Share| {
             (share.service.as_str(), &share.address, share.port) == (service, &own.address, own.port)
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_has_what_all_directors_send_there() {
+    fn sums_traffic_across_directors() {
         let backend = |connections, bytes_in| Backend {
             address: "192.0.2.21".into(),
             port: Some(80),

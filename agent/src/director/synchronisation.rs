@@ -1,7 +1,7 @@
-//! The kernel's synchronisation of connections: IPVS tells other directors of those that pass it, and remembers theirs.
+//! IPVS connection synchronisation, in which the kernel sends its connections to the other directors and stores theirs.
 //!
-//! IPVS has two daemons, which bear no names. Those of this agent are noted in the run directory before they start, so
-//! that `onemac clean` stops those of a killed agent. Another program's daemon is never touched.
+//! IPVS has two sync daemons, which have no names. This agent records its daemons in the run directory before starting
+//! them, so that `onemac clean` can stop those of a killed agent. Daemons started by other software are never touched.
 
 use std::fs;
 use std::path::Path;
@@ -15,26 +15,27 @@ use serde::{Deserialize, Serialize};
 use crate::storage::kernel_objects::Remembered;
 use crate::util::error::{Failure, Result};
 
-/// Two numbers: by default a connection is told of at its third packet, and then at each fiftieth, so that a slow one would be
-/// forgotten. With zeros that is when it is established, and whenever the time in `sync_refresh_period` is over.
+/// The sync threshold consists of two numbers. By default a connection is synchronised at its third packet and then at
+/// every fiftieth, so a slow connection would expire on the other directors. With both set to zero, it is synchronised
+/// when it is established and then once per `sync_refresh_period`.
 const THRESHOLD: &str = "/proc/sys/net/ipv4/vs/sync_threshold";
 const WHEN_ESTABLISHED: &str = "0 0";
 
-/// Daemons that this agent has started, and the setting that it has changed.
+/// The daemons that this agent has started, and the sysctl that it has changed.
 #[derive(Default, Serialize, Deserialize)]
 struct Own {
-    /// The daemons' device and number.
+    /// Interface and sync ID of the daemons.
     daemons: Option<(String, u8)>,
-    /// The device's index in the kernel: a device that was made anew has another one, and the daemons stay with the old one.
+    /// Index of the interface. A recreated interface gets a new index, while the daemons stay bound to the old one.
     #[serde(default)]
     index: Option<u32>,
-    /// Former value of the threshold.
+    /// Previous value of the threshold.
     threshold: Option<String>,
 }
 
 pub struct Synchronisation(Remembered<Own>);
 
-/// Both daemons: every director tells, and is told.
+/// Returns the master and backup daemons. Every director runs both, because it both sends and receives connections.
 pub fn daemons(ConnectionSync { interface, id }: &ConnectionSync) -> [SyncDaemon; 2] {
     let daemon = |role| SyncDaemon { role, interface: interface.clone(), id: *id };
     [SyncRole::Master, SyncRole::Backup].map(daemon)
@@ -45,12 +46,12 @@ impl Synchronisation {
         Remembered::load(dir, "synchronisation.json").map(Self)
     }
 
-    /// Whether this agent has no daemon and no changed setting.
+    /// Returns whether this agent has neither started a daemon nor changed the sysctl.
     pub fn is_off(&self) -> bool {
         self.0.value.daemons.is_none() && self.0.value.threshold.is_none()
     }
 
-    /// Runs the wanted daemons, and stops this agent's others; returns what it did.
+    /// Starts the wanted daemons and stops any others that this agent started. Returns a description of each action.
     pub fn follow(&mut self, ipvs: &mut Ipvs, wanted: Option<&ConnectionSync>) -> Result<Vec<String>> {
         let wanted_is = |(interface, id): &(String, u8)| {
             wanted.is_some_and(|wanted| wanted.interface == *interface && wanted.id == *id)
@@ -98,7 +99,7 @@ impl Synchronisation {
         write_threshold(WHEN_ESTABLISHED)
     }
 
-    /// Stops this agent's daemons; returns what it did.
+    /// Stops this agent's daemons, and returns a description of each action.
     pub fn stop(&mut self, ipvs: &mut Ipvs) -> Result<Vec<String>> {
         let mut told = Vec::new();
         if let Some((interface, id)) = self.0.value.daemons.take() {

@@ -1,7 +1,8 @@
-//! Times after which the kernel's IPVS forgets idle connections.
+//! Manages the timeouts after which IPVS expires idle connections.
 //!
-//! IPVS has one set of timeouts for all virtual services of a host. So they are changed only while all of these are the
-//! agent's, and restored when it leaves. Their former values are in the run directory before they are changed.
+//! IPVS has a single set of timeouts for all virtual services on a host. They are therefore only changed if all virtual
+//! services belong to the agent, and are restored when it shuts down. The previous values are saved in the run
+//! directory before they are changed.
 
 use std::path::Path;
 use std::time::Duration;
@@ -23,7 +24,7 @@ struct Change {
 
 pub struct Kept(Remembered<Option<Change>>);
 
-/// The timeouts of a definition; 0 leaves one as it is.
+/// Converts the configured timeouts. A value of 0 leaves that timeout unchanged.
 pub fn named(of: &IpvsTimeouts) -> Timeouts {
     let seconds = |timeout: Option<Duration>| {
         timeout.map_or(0, |timeout| u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX))
@@ -36,13 +37,13 @@ impl Kept {
         Remembered::load(dir, "timeouts.json").map(Self)
     }
 
-    /// Whether the agent has changed no timeout.
+    /// Returns whether the agent has left all timeouts unchanged.
     pub fn is_off(&self) -> bool {
         self.0.value.is_none()
     }
 
-    /// Sets the timeouts that the definition names, and restores the others; returns what it did. `shared`: other
-    /// programs have virtual services here too.
+    /// Sets the configured timeouts and restores the others. Returns a description of the change, if any. `shared` is
+    /// true if other software also has virtual services on this host.
     pub fn follow(
         &mut self,
         ipvs: &mut Ipvs,
@@ -67,7 +68,8 @@ impl Kept {
         Ok(Some(to.to_string()))
     }
 
-    /// Restores the former timeouts, unless another program has changed them since; returns what it did.
+    /// Restores the previous timeouts, unless other software has changed them in the meantime. Returns a description of
+    /// the change, if any.
     pub fn restore(&mut self, ipvs: &mut Ipvs) -> Result<Option<String>> {
         let Some(Change { from, to }) = self.0.value else { return Ok(None) };
         let ours = ipvs.timeouts().map_err(Failure::failed)? == to;
@@ -80,7 +82,7 @@ impl Kept {
     }
 }
 
-/// The named timeouts; those that are not named stay.
+/// Overlays the configured timeouts on `from`, leaving the unset ones unchanged.
 fn over(from: Timeouts, named: Timeouts) -> Timeouts {
     let one = |from, named| if named == 0 { from } else { named };
     Timeouts {
@@ -95,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_definition_does_not_name_stays() {
+    fn unset_timeouts_are_unchanged() {
         let wanted = IpvsTimeouts { tcp: Some(Duration::from_secs(7200)), ..IpvsTimeouts::default() };
         let from = Timeouts { tcp: 900, tcp_fin: 120, udp: 300 };
         assert_eq!(over(from, named(&wanted)), Timeouts { tcp: 7200, ..from });

@@ -1,4 +1,4 @@
-//! Messages to and from the thread that looks after real servers.
+//! Messages to and from the real server worker thread.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,39 +13,39 @@ use crate::control::messages::{Backend, Traffic};
 use crate::observe::conditions::Unhealthy;
 use crate::observe::events::{self, Kind, Level};
 
-/// A message to the thread.
+/// A message to the worker thread.
 pub enum Instruction {
-    /// This definition is in force; checks find relative paths here; clients come by this device; slices are hashed with
-    /// this seed.
+    /// Applies a new active configuration. `base` is the directory for relative paths in health checks, `device` is the
+    /// service interface, and `seed` is the seed of the slice hash.
     Follow { definition: Box<Definition>, hosts: Hosts, base: PathBuf, device: String, seed: u32 },
-    /// Another director has connections whose servers the slots do not tell.
+    /// Another director has pinned connections, whose servers cannot be derived from the slots.
     Astray(Astray),
-    /// Operators have changed servers.
+    /// Operators have made runtime changes to the servers.
     Changes(Changes),
 }
 
-/// A message from the thread.
+/// A message from the worker thread.
 pub struct Update {
     /// All real servers, by service.
     pub servers: BTreeMap<String, Servers>,
-    /// Reason why this host cannot forward a service to any server; `None` if it can.
+    /// For each service, the reason why this host cannot forward it to any server, or `None` if it can.
     pub ill: BTreeMap<String, Option<String>>,
     /// Servers that have become healthy or unhealthy.
     pub health_changes: Vec<HealthChange>,
-    /// Reports for the other directors.
+    /// Reports of pinned connections for the other directors.
     pub astray: Vec<Astray>,
 }
 
-/// Real servers of a service that have become healthy or unhealthy together.
+/// Real servers of one service that became healthy or unhealthy at the same time.
 pub struct HealthChange {
     pub service: String,
     pub ill: bool,
-    /// Each with the reason, if it is unhealthy.
+    /// The servers, each with the reason if it is unhealthy.
     pub servers: Vec<(String, Option<String>)>,
 }
 
 impl HealthChange {
-    /// The event for operators about these servers.
+    /// Converts this change into an operator event.
     pub fn into_event(self) -> events::News {
         let HealthChange { service, ill, servers } = self;
         let (which, are) = if servers.len() == 1 { ("real server", "is") } else { ("real servers", "are") };
@@ -71,17 +71,17 @@ impl HealthChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Servers {
     pub listed: Vec<Backend>,
-    /// Operators' deviations from the definition.
+    /// Descriptions of the runtime changes that override the configuration.
     pub deviations: Vec<String>,
-    /// Servers that get new clients while too few are healthy, in words.
+    /// Description of the servers that get new clients while too few are healthy.
     pub last_resort: Option<String>,
-    /// Traffic to all of them and back: total, and recent value per second.
+    /// Traffic to and from all of the servers, as totals and as recent per-second rates.
     pub traffic: Traffic,
     pub per_second: Traffic,
 }
 
 impl Servers {
-    /// Whether the check of a server has failed, as far as this host knows. `usual` is the service's port.
+    /// Returns whether a server's health check is known to be failing on this host. `usual` is the service's port.
     pub fn is_ill(&self, server: &Server, usual: Option<u16>) -> bool {
         let (address, port) = (pool::print(server.address, None), server.port.or(usual));
         let mut known = self.listed.iter().filter(|b| b.address == address && b.port == port);

@@ -1,4 +1,4 @@
-//! The virtual services of a definition, as entries of the kernel's IPVS table. A pure description: their installation is
+//! Describes the configured virtual services as IPVS table entries. This module is pure, and the entries are installed
 //! elsewhere.
 
 use std::collections::BTreeSet;
@@ -14,24 +14,24 @@ use serde_json::json;
 
 use super::pool::{self, Server, Target};
 
-/// A service as clients reach it, and its real servers.
+/// A client-facing IPVS virtual service and its real servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VirtualService {
-    /// The definition's service that it belongs to.
+    /// Name of the configured service that it belongs to.
     pub service: String,
-    /// Its entry in the kernel's table. The loopback address stands for the director itself.
+    /// The entry in the kernel's table. The loopback address represents the director itself.
     pub entry: table::Service,
-    /// Flags as the definition names them.
+    /// Flags as written in the configuration.
     flags: Vec<Flag>,
-    /// With a mark: the packets that get it.
+    /// The packets that get the firewall mark, if the service uses one.
     pub marked: Vec<Marked>,
     /// Servers that keep their persistent clients even without a weight, by address and port.
     keeping: BTreeSet<(IpAddr, u16)>,
-    /// Servers whose connections are over.
+    /// Servers that are down, so that their connections are lost.
     gone: BTreeSet<(IpAddr, u16)>,
 }
 
-/// Packets to some ports of a shared address.
+/// Matches packets to a port range of a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Marked {
     pub address: IpAddr,
@@ -40,17 +40,19 @@ pub struct Marked {
 }
 
 impl VirtualService {
-    /// Whether a hash of the client chooses the server, the same on every director.
+    /// Returns whether the server is selected by hashing the client, which gives the same result on every director.
     pub fn is_hashed(&self) -> bool {
         matches!(self.entry.scheduler.as_str(), "mh" | "sh")
     }
 
-    /// The entry that the kernel is to have next, where it has this one. Connections that are over no longer count there.
+    /// Returns the entry to install next, given the kernel's current entry. Clears the usage counts in `present` for
+    /// servers whose connections are lost.
     pub fn next_entry(&self, present: Option<&mut Present>) -> table::Service {
         let mut entry = self.entry.clone();
         if self.is_hashed() {
-            // The kernel refuses clients whose hash leads to a server without weight, unless it is told to fall back. No server
-            // leaves: it would return at another place in the table, and directors would no longer hash alike.
+            // Without the fallback flag, the kernel rejects clients that hash to a server with weight 0. Servers are
+            // never removed here, because one that is added back would get a different position in the table, and the
+            // directors would no longer hash consistently.
             let there = present.iter().flat_map(|present| &present.service.destinations);
             if there
                 .chain(&entry.destinations)
@@ -63,7 +65,8 @@ impl VirtualService {
             .iter()
             .any(|server| server.weight > 0 && !self.gone.contains(&server.key()))
         {
-            // The kernel ends the connections of a server that leaves the table: their clients' next segments get a reset.
+            // Removing a server from the table makes the kernel drop its connections, so each client's next segment
+            // gets a reset.
             entry.destinations.retain(|server| !self.gone.contains(&server.key()));
             let there = present.into_iter().flat_map(|it| it.service.destinations.iter().zip(&mut it.usage));
             there
@@ -73,7 +76,8 @@ impl VirtualService {
         entry
     }
 
-    /// Whether persistence holds clients at a server that is to lose them: one that is unhealthy or removed, not drained.
+    /// Returns whether persistence is keeping clients on a server that should lose them, meaning one that is unhealthy
+    /// or removed rather than drained.
     pub fn has_stranded_clients(&self, present: &Present) -> bool {
         let keeps = |server: &Destination| self.takes_clients(server) || self.keeping.contains(&server.key());
         let mut there = present.service.destinations.iter().zip(&present.usage);
@@ -85,20 +89,21 @@ impl VirtualService {
     }
 }
 
-/// The virtual services of a definition whose servers are all healthy.
+/// Returns the virtual services of a configuration, assuming that all servers are healthy.
 pub fn defined(definition: &Definition) -> Vec<VirtualService> {
     let servers = |service: &Service| service.backends.as_ref().map(pool::defined).unwrap_or_default();
     definition.services.iter().flat_map(|service| of(&definition.vips, service, &servers(service))).collect()
 }
 
-/// The commands of ipvsadm that make this table from nothing.
+/// Returns the ipvsadm commands that create this table from scratch.
 pub fn commands(wanted: &[VirtualService]) -> Vec<String> {
     let entries: Vec<_> = wanted.iter().map(|service| service.entry.clone()).collect();
     let changes = difference(&[], &entries, &BTreeSet::new()).unwrap_or_default();
     changes.iter().map(ToString::to_string).collect()
 }
 
-/// The virtual services of a service with these servers, if IPVS forwards it. `vips` are all shared addresses.
+/// Returns the virtual services for a service with these servers, if it is forwarded by IPVS. `vips` holds all of the
+/// cluster's VIPs.
 pub fn of(vips: &[IpAddr], service: &Service, servers: &[Server]) -> Vec<VirtualService> {
     let by_ipvs = service.backends.as_ref().filter(|backends| backends.forwarded_by() == Engine::Ipvs);
     let Some(backends) = by_ipvs else { return Vec::new() };
@@ -127,7 +132,7 @@ pub fn of(vips: &[IpAddr], service: &Service, servers: &[Server]) -> Vec<Virtual
         [] => &[Protocol::Tcp, Protocol::Udp],
         some => some,
     };
-    // Port 0 stands for all ports, which the kernel allows with persistence only.
+    // Port 0 matches all ports, which the kernel only allows with persistence.
     let ports: Vec<u16> = match &service.ports[..] {
         [] => vec![0],
         some => some.iter().flat_map(|range| range.first..=range.last).collect(),
@@ -169,8 +174,9 @@ fn transport(protocol: &Protocol) -> table::Protocol {
     }
 }
 
-/// A server with the service's port and one without a port are the same to the kernel: the former server of a reload,
-/// for example, or one that an operator has added. The larger weight counts.
+/// Removes duplicate destinations, keeping the one with the higher weight. To the kernel, a server with the service's
+/// port is the same as one without a port. Such duplicates can come from a server that a reload has removed or that an
+/// operator has added.
 fn once(destinations: impl Iterator<Item = Destination>) -> Vec<Destination> {
     let mut all: Vec<Destination> = Vec::new();
     for next in destinations {
@@ -183,7 +189,7 @@ fn once(destinations: impl Iterator<Item = Destination>) -> Vec<Destination> {
     all
 }
 
-/// Packets that get the mark of a service; none in particular for a service without ports.
+/// Returns the packets that get a service's firewall mark. The list is empty for a service without ports.
 fn marked(vips: &[IpAddr], service: &Service, ipv6: bool) -> Vec<Marked> {
     let mut all = Vec::new();
     for &address in vips.iter().filter(|vip| vip.is_ipv6() == ipv6) {
@@ -194,13 +200,14 @@ fn marked(vips: &[IpAddr], service: &Service, ipv6: bool) -> Vec<Marked> {
     all
 }
 
-/// A server serves the shared addresses of its own IP version; a tunnel takes both.
+/// Returns the IPVS destination for a server. A server only serves VIPs of its own IP version, except that a tunnel
+/// supports both.
 fn destination(target: &Target, key: Key, backends: &Backends) -> Option<Destination> {
     let ipv6 = key.is_ipv6();
     let own: IpAddr = if ipv6 { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() };
     let address = pool::ip(target.address).unwrap_or(own);
     let method = match (backends.method, backends.tunnel) {
-        // As `ipvsadm -g` at an address of the director's own: the kernel finds out that it is local.
+        // Equivalent to `ipvsadm -g` with one of the director's own addresses. The kernel detects that it is local.
         _ if address == own => table::Method::Route,
         (Method::Nat, _) => table::Method::Masquerade,
         (Method::Direct, _) => table::Method::Route,
@@ -218,7 +225,7 @@ fn destination(target: &Target, key: Key, backends: &Backends) -> Option<Destina
     })
 }
 
-/// As `onemac plan --json` has it, in the words of ipvsadm.
+/// Serialises the service for `onemac plan --json`, using ipvsadm's terminology.
 impl Serialize for VirtualService {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let entry = &self.entry;
@@ -269,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn each_address_and_port_is_a_virtual_service_with_the_servers_of_its_family() {
+    fn creates_virtual_service_per_address_and_port() {
         let found = services(
             "method: nat, scheduler: wlc, \
              servers: [{ address: 10.0.0.1, port: 8080, weight: 2, u_threshold: 9 }, { address: local }]",
@@ -293,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_has_lost_its_port_is_there_once() {
+    fn deduplicates_server_with_and_without_port() {
         let service = example::web("method: nat, engine: ipvs, servers: [{ address: 10.0.0.1, weight: 3 }]");
         let mut servers = pool::defined(service.backends.as_ref().unwrap());
         servers.insert(0, Server::removed(servers[0].address, Some(80)));
@@ -303,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_is_one_virtual_service_for_each_ip_version() {
+    fn fwmark_creates_one_virtual_service_per_ip_version() {
         let found = services(
             "method: direct, fwmark: 7, persistence: 300s, netmask: 255.255.255.0, flags: [sh-port], scheduler: sh, \
              servers: [{ address: 192.0.2.21 }]",
@@ -319,7 +326,8 @@ mod tests {
         assert_eq!(v6["destinations"].as_array().unwrap().len(), 0);
     }
 
-    /// A virtual service after a change of its two servers, and the kernel's entry from before, in which both have clients.
+    /// Returns a virtual service after `change` has been applied to its two servers, and the kernel's previous entry,
+    /// in which both servers have clients.
     fn changed(scheduler: &str, change: fn(&mut [Server])) -> (VirtualService, Present) {
         let servers = "servers: [{ address: 10.0.0.1 }, { address: 10.0.0.2 }]";
         let service = example::web(&format!("method: nat, engine: ipvs, scheduler: {scheduler}, {servers}"));
@@ -338,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_server_leaves_the_table_unless_that_changes_a_hash() {
+    fn failed_server_is_removed_unless_scheduler_hashes() {
         let dies = |servers: &mut [Server]| (servers[0].healthy, servers[0].gone) = (false, true);
         let no_weight = "ipvsadm -e -r 10.0.0.1:80 -m -w 0";
         assert_eq!(changes(changed("wlc", |servers| servers[0].healthy = false)), [no_weight]);
@@ -350,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_strands_no_persistent_client() {
+    fn drain_does_not_strand_persistent_clients() {
         let strands = |change| {
             let (wanted, present) = changed("wlc", change);
             wanted.has_stranded_clients(&present)

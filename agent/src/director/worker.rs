@@ -1,7 +1,8 @@
-//! The thread that looks after real servers: it has them checked, follows their MAC addresses, counts their connections, and
-//! tells the rules which servers get new clients.
+//! The real server worker thread. It schedules health checks, tracks the servers' MAC addresses, counts their
+//! connections, and updates the rules with the servers that should get new clients.
 //!
-//! It has ordinary priority, and no other thread waits for it: the rules go on as they were last told.
+//! It runs at normal priority and no other thread waits for it. The rules keep working with the last state that it
+//! installed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -29,20 +30,22 @@ use crate::util::clock;
 use crate::util::error::Result;
 use crate::util::random;
 
-/// Interval at which time counts: for servers that warm up, and for MAC addresses that are still unknown.
+/// Timer interval for advancing slow start and for retrying unresolved MAC addresses.
 const TICK: Duration = Duration::from_millis(200);
-/// Pause between two judgements of the servers, as a multiple of the time that one takes; shorter pauses are left out.
+/// Pause between two evaluations of the servers, as a multiple of the time that one takes, and the minimum below which
+/// the pause is skipped.
 const JUDGE_PAUSE: u32 = 8;
 const REST_MIN: Duration = Duration::from_millis(5);
-/// Intervals at which MAC addresses are looked up if all are known, and connections are counted.
+/// Interval between MAC address lookups once all are known, and interval between connection counts.
 const LOOK: Duration = Duration::from_secs(1);
 const COUNT: Duration = Duration::from_secs(2);
-/// Pause after a count, as a multiple of the processor time that it took: as a rule, and when servers have changed since.
+/// Pause after counting connections, as a multiple of the CPU time that it took. The second value applies if servers
+/// have changed since the last count.
 const COUNT_PAUSE: u32 = 20;
 const COUNT_PAUSE_URGENT: u32 = 2;
-/// Time for which connections from before a change of the slots may last.
+/// How long connections that predate a slot change are assumed to last.
 const CONNECTIONS_LAST: Duration = Duration::from_secs(3600);
-/// Capacity of the channel for updates, which the loop takes at its next turn.
+/// Capacity of the update channel, which the event loop reads on its next iteration.
 const UPDATES: usize = 64;
 
 struct Worker {
@@ -51,30 +54,31 @@ struct Worker {
     /// The MAC address of the servers' gateway.
     gateway: Option<MacAddr>,
     judge: Judge,
-    /// Last decision.
+    /// Result of the last evaluation.
     judged: Judgement,
-    /// Changes of health that are still to be reported.
+    /// Health changes that have not been reported yet.
     health_changes: Vec<HealthChange>,
     watch: Watch,
     runner: Runner,
-    /// Forwarding that the rules were last told.
+    /// The forwarding state last sent to the rules.
     forwarded: Vec<Forward>,
     seed: u32,
-    /// Time of the last change of a service's slots, if it is recent.
+    /// Time of each service's last slot change, if it was recent.
     slots_changed: BTreeMap<String, Time>,
-    /// Reports of connections that the other directors have got, and those that they are to get.
+    /// Schedule of the pinned connection reports sent to other directors, and the reports still to be sent.
     astray: Reported,
     to_tell: Vec<Astray>,
     saved: Option<Saved>,
     tell: Box<dyn Fn(Vec<Forward>) + Send>,
     table: Table,
-    /// Settings of the definition for the kernel's IPVS as a whole.
+    /// Global IPVS settings from the configuration.
     general: ipvs::General,
-    /// State of the table that was last asked for.
+    /// The most recently requested state of the IPVS table.
     wanted: ipvs::Wanted,
 }
 
-/// Starts the thread. `forwarded` is the rules' forwarding at the start, `tell` changes it.
+/// Starts the worker thread. `forwarded` is the initial forwarding state of the rules, and `tell` is called to update
+/// it.
 pub fn start(
     run_dir: PathBuf,
     saved: Saved,
@@ -130,7 +134,7 @@ impl Worker {
         updates: Sender<Update>,
     ) {
         let (mut looked, mut followed) = (Time::default(), Time::default());
-        // End of the last count, and its processor time; none while one is under way.
+        // When the last count finished and how much CPU time it took, or `None` while a count is running.
         let mut counted = Some((Time::default(), Duration::ZERO));
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -142,7 +146,7 @@ impl Worker {
             tokio::select! {
                 instruction = instructions.recv() => match instruction {
                     Some(instruction) => {
-                        // Other servers change the coming slots, even while the present ones stay.
+                        // Changing the servers affects the future slots, even if the current ones stay the same.
                         counts_at_once |= !matches!(instruction, Instruction::Astray(_));
                         self.follow_instruction(instruction);
                         looked = Time::default();
@@ -151,7 +155,7 @@ impl Worker {
                 },
                 outcome = outcomes.recv() => match outcome {
                     Some(outcome) => {
-                        // Each judgement is one of all servers, so results that follow it closely wait for each other.
+                        // Every evaluation covers all servers, so batch the results that arrive shortly after one.
                         let rest = rests_until.since(clock::now());
                         if rest >= REST_MIN {
                             tokio::time::sleep(rest).await;
@@ -184,17 +188,18 @@ impl Worker {
                 looked = now;
             }
             if now >= asked + as_client::INTERVAL {
-                // Until the answers are there.
+                // Do not probe again until the results have arrived.
                 asked = now + Duration::from_secs(3600);
                 self.ask_as_client(tests.clone()).await;
             }
-            // Clients that are connecting to a server that has become unhealthy must not wait for the next count, nor
-            // must the directors that take over if this one dies.
+            // Count immediately if a server has become unhealthy or slots have changed. Neither the clients connecting
+            // to that server nor the directors that would take over from this one should have to wait for the next
+            // regular count.
             let began = clock::now();
             counts_at_once |= self.decide(now);
             rests_until = clock::now() + (clock::now().since(began) * JUDGE_PAUSE).min(TICK);
             let pause = |worked: Duration| match counts_at_once {
-                // A pause would last until the next tick.
+                // Skip the pause if counting is cheap, because even a short pause would last until the next tick.
                 true if worked * COUNT_PAUSE <= COUNT => Duration::ZERO,
                 true => worked * COUNT_PAUSE_URGENT,
                 false => COUNT.max(worked * COUNT_PAUSE),
@@ -205,7 +210,7 @@ impl Worker {
                 (counts_at_once, counted) = (false, None);
                 self.count(counts.clone());
             }
-            // Before the first definition nothing is known.
+            // Do not touch the table until the first configuration has arrived.
             if !self.device.is_empty() && (self.reach().await || now >= followed + COUNT) {
                 self.table.follow(&self.wanted);
                 followed = now;
@@ -222,7 +227,8 @@ impl Worker {
         }
     }
 
-    /// Decides about the servers, and tells the rules. Returns whether a server has become unhealthy, or slots have changed.
+    /// Evaluates the servers and updates the rules. Returns whether a server has become unhealthy or any slots have
+    /// changed.
     fn decide(&mut self, now: Time) -> bool {
         let judged = self.judge.judge(&self.watch.heard, now);
         let mut is_urgent = judged.ill_servers.difference(&self.judged.ill_servers).next().is_some();
@@ -246,7 +252,8 @@ impl Worker {
         is_urgent
     }
 
-    /// Finds the devices that the virtual services need; returns whether services or settings have changed.
+    /// Updates the desired IPVS state, looking up the interfaces that the virtual services need. Returns whether the
+    /// services or settings have changed.
     async fn reach(&mut self) -> bool {
         if self.judged.virtual_services == self.wanted.services && self.general == self.wanted.general {
             return false;
@@ -276,7 +283,7 @@ impl Worker {
         self.runner.replace(self.judge.checks(now));
     }
 
-    /// Asks servers in the name of clients, in other threads.
+    /// Sends client probes to the servers from background threads.
     async fn ask_as_client(&self, done: UnboundedSender<Vec<(Key, bool)>>) {
         let (mut questions, mut answers) = (Vec::new(), Vec::new());
         let mut patience = Duration::ZERO;
@@ -291,7 +298,7 @@ impl Worker {
                 match as_client::question(service, &judge.vips, &server, mac, &judge.hosts).filter(|_| asked)
                 {
                     Some(question) => questions.push(question),
-                    // A server that cannot be asked is not at fault.
+                    // A server that cannot be probed is treated as responding.
                     None => answers.push((key, true)),
                 }
             }
@@ -311,7 +318,8 @@ impl Worker {
         });
     }
 
-    /// Tells the rules of connections that another director has, in another thread: this one may get their slices.
+    /// Adds another director's pinned connections to the rules, because this director may take over their slices. Runs
+    /// on another thread.
     fn keep(&self, astray: Astray) {
         let service = self.judge.services.iter().find(|service| service.name == astray.service);
         let persistence = service.and_then(|service| service.backends.as_ref()?.persistence);
@@ -330,7 +338,7 @@ impl Worker {
         });
     }
 
-    /// Counts the connections of each server in another thread. The result has the beginning, and the processor time.
+    /// Counts each server's connections on another thread. The result includes the start time and the CPU time used.
     fn count(&self, done: UnboundedSender<(Counted, Time, Duration)>) {
         let vips = self.judge.vips.clone();
         let with_servers = |service: &Service| (service.clone(), self.judge.servers(service));
@@ -339,7 +347,7 @@ impl Worker {
         let (table, virtual_services) = (self.table.clone(), self.judged.virtual_services.clone());
         let (forwarded, seed) = (self.forwarded.clone(), self.seed);
         let changed = self.slots_changed.keys().cloned().collect::<BTreeSet<String>>();
-        // Servers whose connections cannot be counted keep their former numbers.
+        // Servers whose connections cannot be counted keep their previous counts.
         let before = self.judge.connections.clone();
         tokio::task::spawn_blocking(move || {
             let (began, worked) = (clock::now(), clock::worked());

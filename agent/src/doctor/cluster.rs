@@ -1,4 +1,4 @@
-//! Findings from the agent's own status: itself, the other hosts, its warnings.
+//! Diagnostics based on the agent's status: the agent itself, the other hosts, and the agent's warnings.
 
 use super::Report;
 use crate::control::messages::{Status, version_text};
@@ -25,7 +25,7 @@ pub fn check(report: &mut Report, status: &Status) {
             "run `onemac restart`",
         );
     }
-    // The agent's warnings explain what the lines below lack.
+    // Report the agent's warnings first, because they explain any check that is missing below.
     for trouble in troubles(status) {
         let what = trouble.what.join("; ");
         report.bad(what, "reported by the agent; `onemac status` shows it too", trouble.remedy);

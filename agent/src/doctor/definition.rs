@@ -1,4 +1,4 @@
-//! Checks of this machine as one host of a definition: files, devices, addresses, firewall.
+//! Checks this machine against its host entry in a configuration: files, interfaces, addresses and firewall.
 
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
@@ -19,7 +19,7 @@ use crate::kernel::link::{Links, ServiceDevice};
 use crate::kernel::{IPV6_MTU, conflict, device_modes, ethtool, other_holder, sysctl, trial};
 use crate::observe::warnings::Warnings;
 
-/// Checks the definition that the running agent was started with.
+/// Checks the config file that the running agent was started with.
 pub async fn of_agent(report: &mut Report, status: &Status) {
     let file = &status.program.config;
     let read = setup::load_definition(file);
@@ -52,7 +52,7 @@ impl Site<'_> {
         };
         self.check_gossip(report, &links).await;
         let service = match self.agent {
-            // The agent follows a renamed device by itself, and warns.
+            // The agent tracks a renamed interface itself, and warns about it.
             Some(_) => links.below(&names().shared).await.map(|device| device.and_then(|d| d.service().ok())),
             None => links.service_device(&self.host.interface).await.map(Some),
         };
@@ -77,7 +77,7 @@ impl Site<'_> {
         }
     }
 
-    /// Checks that the kernel has IPVS, if the definition needs it for real servers.
+    /// Checks that the kernel supports IPVS, if the configuration needs it for real servers.
     fn check_ipvs(&self, report: &mut Report) {
         let services = self.definition.services.iter();
         let by_ipvs = |b: &&Backends| b.forwarded_by() == Engine::Ipvs;
@@ -122,7 +122,7 @@ impl Site<'_> {
             );
         }
         match UdpSocket::bind(gossip) {
-            // If the shared device exists, an agent runs and has the port.
+            // If the VIP interface exists, the port is held by a running agent.
             Err(error) if self.agent.is_none() && !links.exists(&names().shared).await.unwrap_or(false) => {
                 report.bad(
                     format!("the agent cannot listen for gossip on {gossip}"),
@@ -212,7 +212,7 @@ impl Site<'_> {
         }
     }
 
-    /// Whether another device or a machine outside the cluster has taken a shared address since the agent started.
+    /// Checks whether another interface or a machine outside the cluster has claimed a VIP since the agent started.
     async fn check_foreign(
         &self,
         report: &mut Report,
@@ -220,7 +220,7 @@ impl Site<'_> {
         service: &ServiceDevice,
         agent: &Status,
     ) {
-        // The file may hold another definition by now.
+        // Use the agent's values, because the config file may have changed since it was loaded.
         let mac = agent.mac.parse::<onemac_config::MacAddr>();
         let (Some(wanted), Ok(mac)) = (self.wanted(service), mac) else { return };
         let (vips, cluster_mac) = (agent.vips.clone(), mac.octets().into());
@@ -246,7 +246,7 @@ impl Site<'_> {
         }
     }
 
-    /// Returns the kernel state that an agent would want here.
+    /// Returns the kernel state that an agent would install on this host.
     fn wanted(&self, service: &ServiceDevice) -> Option<onemac_rules::Wanted> {
         let zeros = || Secrets::parse(&"0".repeat(64));
         let secrets =
@@ -255,7 +255,7 @@ impl Site<'_> {
         Some(onemac_rules::Wanted { device: service.name.clone(), device_mac: service.mac, ..wanted })
     }
 
-    /// Makes the checks of an agent's start, in the same order.
+    /// Runs the same checks as an agent does at startup, in the same order.
     async fn check_start(&self, report: &mut Report, links: &Links, service: &ServiceDevice) {
         let vips = &self.definition.vips;
         let Some(wanted) = self.wanted(service) else { return };
@@ -275,7 +275,8 @@ impl Site<'_> {
             refused => refused,
         };
         let free = match held {
-            // Where the shared device exists, only this host would answer, with the cluster MAC: no conflict.
+            // Skip this if the VIP interface exists, because only this host would reply, with the cluster MAC, which is
+            // not a conflict.
             Ok(()) if !there => conflict::refuse_address_conflict(&wanted).await,
             held => held.map(|()| None),
         };
