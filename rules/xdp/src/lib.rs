@@ -1,27 +1,28 @@
-//! Drops other hosts' packets before the kernel processes them.
+//! An XDP program that drops other hosts' packets before the kernel processes them.
 //!
-//! The rules in nftables have the last word: the program drops only packets that they would certainly drop, and passes everything
-//! when its time is over, even without an agent. [`Reject`] has the program's maps; the caller attaches the program to a device.
+//! The nftables rules remain authoritative. The program drops only packets that they would certainly drop, and passes
+//! everything once its deadline expires, even if no agent is running. [`Reject`] manages the program's maps, and the
+//! caller attaches the program to an interface.
 //!
-//! A slice opens here before the rules accept it, and closes after them: [`Reject::prepare`], then the rules, then
-//! [`Reject::follow`].
+//! The program must start passing a slice before the rules accept it, and may start dropping it only after the rules
+//! drop it. Call [`Reject::prepare`], then update the rules, then call [`Reject::follow`].
 
 mod program;
 mod table;
 
-/// Prefix of the names of our programs in the kernel.
+/// Name prefix of our programs in the kernel.
 pub const NAME: &str = "onemac_";
 
-/// Whether this build has the program: it needs clang.
+/// Whether this build includes the XDP program, which requires clang.
 pub const BUILT: bool = cfg!(has_program);
 
-/// Errors of building, loading and updating the program.
+/// Errors from building, loading or updating the XDP program.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// clang was missing when this program was built.
+    /// clang was missing when this binary was built.
     #[error("this binary was built without clang, so it has no XDP program")]
     NotBuilt,
-    /// The kernel refused the program.
+    /// The kernel rejected the program.
     #[error("the kernel rejected the XDP program: {0}")]
     Load(String),
     /// A map could not be written or read.
@@ -29,7 +30,7 @@ pub enum Error {
     Map {
         /// The action that failed.
         what: &'static str,
-        /// The kernel's reason.
+        /// The error reported by the kernel.
         why: String,
     },
 }

@@ -1,4 +1,4 @@
-//! The program in the kernel, and its maps.
+//! Loads the XDP program and updates its maps.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
@@ -17,14 +17,15 @@ static OBJECT: Option<&[u8]> = Some(aya::include_bytes_aligned!(concat!(env!("OU
 #[cfg(not(has_program))]
 static OBJECT: Option<&[u8]> = None;
 
-/// Names of the program: for drivers that split large frames, and for kernels that do not support this.
+/// Names of the program's two variants: one for drivers that split large frames, and a fallback for kernels that do not
+/// support that.
 const PROGRAMS: [&str; 2] = ["onemac_frags", "onemac_reject"];
 
-/// A program in the kernel, ready to be attached.
+/// A loaded XDP program, ready to be attached.
 pub struct Program {
-    /// Descriptor of the program.
+    /// File descriptor of the program.
     pub fd: OwnedFd,
-    /// Number by which the kernel names the program.
+    /// The kernel's ID for the program.
     pub id: u32,
     dropped: PerCpuArray<MapData, u64>,
 }
@@ -33,7 +34,7 @@ impl Program {
     /// Returns the number of packets that the program has dropped.
     ///
     /// # Errors
-    /// If the map cannot be read.
+    /// Returns an error if the map cannot be read.
     pub fn dropped(&self) -> Result<u64> {
         let of_all = (0..self.dropped.len()).map(|service| self.dropped.get(&service, 0));
         let sum = of_all
@@ -43,15 +44,15 @@ impl Program {
     }
 }
 
-/// Maps of the program. It rejects packets only from [`Self::renew`] until the time given there is over. Dropping this leaves the
-/// program where it is attached.
+/// Handle to the XDP program's maps. The program drops packets only until the deadline set by [`Self::renew`]. Dropping
+/// this handle does not detach the program.
 pub struct Reject {
     settings: Array<MapData, Settings>,
     vips: HashMap<MapData, Address, u8>,
     ports: Array<MapData, Port>,
     services: Array<MapData, Slices>,
     held: Table,
-    /// Instant from which on everything passes, by the kernel's monotonic clock.
+    /// Deadline on the kernel's monotonic clock, after which all packets pass.
     until_ns: u64,
 }
 
@@ -59,7 +60,7 @@ impl Reject {
     /// Loads the program.
     ///
     /// # Errors
-    /// If there is none in this build, or the kernel does not take it.
+    /// Returns an error if this build does not include the program, or if the kernel rejects it.
     pub fn load() -> Result<(Self, Program)> {
         let refused = |why: &dyn std::fmt::Display| Error::Load(why.to_string());
         let mut bpf = Ebpf::load(OBJECT.ok_or(Error::NotBuilt)?).map_err(|e| refused(&e))?;
@@ -77,23 +78,23 @@ impl Reject {
         Ok((reject, Program { fd, id, dropped: map("dropped")?.try_into().map_err(typed)? }))
     }
 
-    /// To be called before the rules change to `wanted`: passes all packets that they may accept from then on.
+    /// Lets through all packets that the rules for `wanted` may accept. Call this before changing the rules.
     ///
     /// # Errors
-    /// If a map cannot be written. The program may then reject what the rules will accept.
+    /// Returns an error if a map cannot be written. The program may then drop packets that the new rules would accept.
     pub fn prepare(&mut self, wanted: &Wanted) -> Result<()> {
         let to = Table::new(wanted);
         if self.held.is_like(&to) {
             return self.write_slices(self.held.rejecting_in_both(&to).services);
         }
-        // Other addresses or services: everything passes until the rules stand.
+        // The VIPs or services are changing, so pass everything until the new rules are installed.
         self.write_settings(Settings::default())
     }
 
-    /// To be called when the rules for `wanted` stand: rejects the packets that they reject.
+    /// Starts dropping the packets that the rules for `wanted` drop. Call this once those rules are installed.
     ///
     /// # Errors
-    /// If a map cannot be written.
+    /// Returns an error if a map cannot be written.
     pub fn follow(&mut self, wanted: &Wanted) -> Result<()> {
         let to = Table::new(wanted);
         if self.held.is_like(&to) {
@@ -115,10 +116,10 @@ impl Reject {
         self.write_settings(to.settings)
     }
 
-    /// Extends the time for rejecting packets to `time` from now.
+    /// Extends the deadline for dropping packets to `time` from now.
     ///
     /// # Errors
-    /// If a map cannot be written.
+    /// Returns an error if a map cannot be written.
     pub fn renew(&mut self, time: Duration) -> Result<()> {
         let now = clock_gettime(ClockId::CLOCK_MONOTONIC_COARSE).map(Duration::from).unwrap_or_default();
         self.until_ns = u64::try_from((now + time).as_nanos()).unwrap_or(u64::MAX);
@@ -160,7 +161,7 @@ fn load_one(bpf: &mut Ebpf) -> std::result::Result<(OwnedFd, u32), ProgramError>
     Err(last.unwrap_or(ProgramError::NotLoaded))
 }
 
-/// Whether the program with this number is ours, of this agent or an earlier one.
+/// Whether the program with this ID was loaded by this agent or an earlier one.
 #[must_use]
 pub fn is_ours(id: u32) -> bool {
     loaded_programs()
@@ -168,7 +169,7 @@ pub fn is_ours(id: u32) -> bool {
         .any(|program| program.id() == id && program.name().starts_with(NAME.as_bytes()))
 }
 
-/// Text of an error's innermost cause: the kernel's reason.
+/// Returns the message of an error's root cause, which is the reason given by the kernel.
 fn innermost(error: &dyn std::error::Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {

@@ -1,4 +1,4 @@
-//! Contents of the program's maps, made from the wanted rules. The layouts are those of `reject.bpf.c`.
+//! Contents of the XDP program's maps, derived from the desired state. The layouts match those in `reject.bpf.c`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,12 +6,12 @@ use std::net::IpAddr;
 use onemac_rules::{Affinity, Protocol, Service, Wanted};
 
 const MAX_SLICES: usize = 4096;
-/// Limit on services, with the one that takes the rest.
+/// Maximum number of services, including the catch-all service.
 const MAX_SERVICES: usize = 66;
-/// Service number of a port that the program leaves to the rules.
+/// Service number for ports whose packets the program leaves to the nftables rules.
 const UNKNOWN: u8 = 0xff;
 
-/// `struct settings`.
+/// Mirrors `struct settings`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Settings {
@@ -29,13 +29,13 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// The same settings with this end of their time.
+    /// Returns these settings with the given deadline.
     pub fn until(self, until_ns: u64) -> Self {
         Settings { until_ns, ..self }
     }
 }
 
-/// `struct service`.
+/// Mirrors `struct service`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Slices {
@@ -43,7 +43,7 @@ pub(crate) struct Slices {
     foreign: [u32; MAX_SLICES / 32],
 }
 
-/// `struct port`: numbers of its UDP service and its TCP service.
+/// Mirrors `struct port`, which holds the numbers of a port's UDP and TCP services.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Port {
@@ -51,12 +51,12 @@ pub(crate) struct Port {
     tcp: u8,
 }
 
-/// `struct address`: its bytes as they are on the wire, an IPv4 address in the first word.
+/// Mirrors `struct address`. The bytes are in network order, and an IPv4 address occupies the first word.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Address([u32; 4]);
 
-// SAFETY: plain integers without padding of the compiler's, in the layout of C; every pattern of bits is a value.
+// SAFETY: the type is `repr(C)` and consists of plain integers with no implicit padding, so every bit pattern is valid.
 unsafe impl aya::Pod for Settings {}
 // SAFETY: as above.
 unsafe impl aya::Pod for Slices {}
@@ -68,17 +68,17 @@ unsafe impl aya::Pod for Address {}
 /// Contents of all maps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Table {
-    /// Settings, without the end of their time.
+    /// The settings, without the deadline.
     pub settings: Settings,
     pub vips: BTreeSet<Address>,
-    /// Services by port. A port that is missing belongs to the service that takes the rest.
+    /// Services by port. Ports that are not listed belong to the catch-all service.
     pub ports: BTreeMap<u16, Port>,
-    /// Slices of the services. The first service takes the rest.
+    /// Slices of each service, starting with the catch-all service.
     pub services: Vec<Slices>,
 }
 
 impl Table {
-    /// Makes the table that rejects the same packets as the rules for `wanted`.
+    /// Builds the table that drops the same packets as the rules for `wanted`.
     pub fn new(wanted: &Wanted) -> Self {
         let rest = wanted.services.iter().find(|service| service.ports.is_none());
         let by_port: Vec<&Service> =
@@ -88,8 +88,8 @@ impl Table {
             for (protocol, port) in service.ports.iter().flatten() {
                 let [udp, tcp] = ports.entry(*port).or_default();
                 let of = if *protocol == Protocol::Udp { udp } else { tcp };
-                // As in the rules, the first service that names a port has it. If it is for some addresses only, the rules
-                // decide: the port may be another service's at another address.
+                // As in the rules, the first service that lists a port wins. If it uses only some VIPs, leave the
+                // decision to the rules, because the port may belong to another service on another VIP.
                 let known = number < MAX_SERVICES && service.vips.is_empty();
                 of.get_or_insert(if known { number as u8 } else { UNKNOWN });
             }
@@ -103,7 +103,7 @@ impl Table {
             ),
             vips: judged(wanted).map(|vip| Address(words(vip))).collect(),
             ports: ports.into_iter().map(|(number, having)| (number, port(having))).collect(),
-            // Number 0 is the service that takes the rest: without one, the program has no services.
+            // Service 0 must be the catch-all service. Without one, the program gets no services.
             services: if rest.is_none() {
                 Vec::new()
             } else {
@@ -112,14 +112,14 @@ impl Table {
         }
     }
 
-    /// Whether both differ in slices alone, so that one can become the other while packets come in.
+    /// Whether the tables differ only in their slices, so that the maps can be updated while packets are arriving.
     pub fn is_like(&self, other: &Self) -> bool {
         let affinities = |table: &Self| table.services.iter().map(|s| s.affinity).collect::<Vec<_>>();
         (&self.settings, &self.vips, &self.ports) == (&other.settings, &other.vips, &other.ports)
             && affinities(self) == affinities(other)
     }
 
-    /// The table that rejects only packets that both reject.
+    /// Returns a table that drops only the packets that both tables drop.
     pub fn rejecting_in_both(&self, other: &Self) -> Self {
         let mut both = self.clone();
         for (slices, others) in both.services.iter_mut().zip(&other.services) {
@@ -155,7 +155,8 @@ fn settings(wanted: &Wanted, by_port: bool) -> Settings {
     Settings { slices, seed, vip4: vip4[0], vip6, has4, has6, many4, many6, by_port, ..Settings::default() }
 }
 
-/// The addresses whose packets the program judges. Those with a service of their own for everything it leaves to the rules.
+/// Returns the VIPs whose packets the program filters. VIPs that have a dedicated service for all ports are left to the
+/// rules.
 fn judged(wanted: &Wanted) -> impl Iterator<Item = IpAddr> {
     let is_left = |vip: &IpAddr| {
         let mut whole = wanted.services.iter().filter(|service| service.takes_all());

@@ -1,5 +1,5 @@
-//! The program and the rules judge the same frames: the rules would have dropped every frame that the program drops. Needs root,
-//! and clang when it is built.
+//! Runs the same frames through the XDP program and the nftables rules, and checks that the rules would also drop every
+//! frame that the program drops. Requires root, and clang at build time.
 
 #![allow(clippy::unwrap_used)] // clippy takes only functions marked #[test] for tests
 
@@ -16,23 +16,23 @@ use onemac_rules::{Affinity, Protocol, Service, SliceState, Wanted, netlink::Net
 use onemac_testkit::Dice;
 use onemac_xdp::{Program, Reject};
 
-/// Ports of packets; some of them belong to services.
+/// Ports used in test packets. Some of them belong to services.
 const PORTS: [u16; 5] = [53, 80, 443, 514, 4000];
 const SCTP: u8 = 132;
 const GRE: u8 = 47;
-/// Frames in one round; the kernel's queue has room for 1,000.
+/// Number of frames per round. The kernel's queue holds 1,000.
 const FRAMES: usize = 512;
 
 #[test]
 #[ignore = "needs root"]
-fn what_the_program_drops_the_rules_would_have_dropped() {
+fn xdp_drops_only_what_the_rules_drop() {
     in_namespace(|| {
         let (mut reject, program) = Reject::load().unwrap();
         let mut netfilter = Netfilter::open().unwrap();
         let mut dice = Dice::new(7);
         let (mut wire, mut dropped) = (None, 0);
         for round in 0..24 {
-            // In every other round all slices are our own or others', so that both must agree.
+            // In every other round, all slices are either owned or foreign, so the program and the rules must agree.
             let plain_states = round % 2 == 0;
             let wanted = random_wanted(&mut dice, plain_states);
             netfilter.install(&ruleset(&wanted)).unwrap();
@@ -61,15 +61,15 @@ fn what_the_program_drops_the_rules_would_have_dropped() {
     });
 }
 
-/// A slice opens before the rules accept it, and closes after them.
+/// The program starts passing a slice before the rules accept it, and starts dropping it only after the rules drop it.
 #[test]
 #[ignore = "needs root"]
-fn while_the_rules_change_whatever_either_accepts_passes() {
+fn passes_old_and_new_slices_during_rule_change() {
     in_namespace(|| {
         let (mut reject, program) = Reject::load().unwrap();
         let owning =
             |slices: &[u32]| Wanted { services: vec![everything().owning(slices.iter().copied())], ..both() };
-        // Two clients of two slices.
+        // Two clients in different slices.
         let slice = |n: u8| Affinity::Client.slice_of([198, 51, 100, n].into(), None, 64, both().seed);
         let (a, b) = (slice(1), slice(2));
         assert_ne!(a, b);
@@ -85,7 +85,7 @@ fn while_the_rules_change_whatever_either_accepts_passes() {
         assert_eq!(dropped(), [false, false]);
         reject.follow(&owning(&[b])).unwrap();
         assert_eq!(dropped(), [true, false]);
-        // Another address: nothing is dropped until the rules stand.
+        // When the VIP changes, nothing is dropped until the new rules are installed.
         let moved = Wanted { vips: vec!["192.0.2.54".parse().unwrap()], ..owning(&[b]) };
         reject.prepare(&moved).unwrap();
         assert_eq!(dropped(), [false, false]);
@@ -104,7 +104,7 @@ fn about(wanted: &Wanted) -> String {
 #[derive(Debug)]
 struct Frame {
     bytes: Vec<u8>,
-    /// TCP or UDP for a shared address, whole and without options.
+    /// Whether this is an unfragmented TCP or UDP packet to a VIP, without options.
     plain: bool,
 }
 
@@ -135,7 +135,7 @@ fn random_wanted(dice: &mut Dice, plain_states: bool) -> Wanted {
     services.push(service("two", Some(vec![(Protocol::Udp, 80), (Protocol::Udp, 514)])));
     services.truncate(1 + dice.below(3));
     if !plain_states && dice.below(2) == 0 {
-        // Services for one address only; packets to the other addresses go to the service that takes the rest.
+        // Limit the services to one VIP, so that packets to the other VIPs go to the catch-all service.
         services.iter_mut().skip(1).for_each(|service| service.vips = vec![vips[0].parse().unwrap()]);
     }
     Wanted { services, ..wanted(vips) }
@@ -181,21 +181,21 @@ fn random_frame(dice: &mut Dice, wanted: &Wanted, number: usize) -> Frame {
     wire::number(&mut bytes, number as u16);
     let odd = special < 4 && !(special == 2 || kind == ETH_IP6 && special != 0);
     match dice.below(12) {
-        // A VLAN tag.
+        // Insert a VLAN tag.
         0 => drop(bytes.splice(12..12, [0x81, 0, 0, 20])),
-        // Cut off.
+        // Truncate the frame.
         1 => bytes.truncate(14 + dice.below(bytes.len() - 14)),
         _ => return Frame { bytes, plain: !odd && !other && [UDP, TCP].contains(&protocol) },
     }
     Frame { bytes, plain: false }
 }
 
-/// Runs the program on one frame; true if it says drop.
+/// Runs the program on one frame, and returns whether it was dropped.
 fn drops(program: &Program, frame: &[u8]) -> bool {
     const BPF_PROG_TEST_RUN: libc::c_long = 10;
     const XDP_DROP: u32 = 1;
     const XDP_PASS: u32 = 2;
-    // The beginning of `union bpf_attr` as this command reads it.
+    // The leading fields of `union bpf_attr` for this command.
     #[repr(C)]
     struct Run {
         program: u32,
@@ -217,7 +217,7 @@ fn drops(program: &Program, frame: &[u8]) -> bool {
         repeat: 1,
         duration: 0,
     };
-    // SAFETY: the kernel reads `frame`, which lives as long as the call, and writes to `run`, of which it is told the size.
+    // SAFETY: the kernel reads `frame`, which outlives the call, and writes to `run`, whose size is passed in.
     let done = unsafe { libc::syscall(libc::SYS_bpf, BPF_PROG_TEST_RUN, &raw mut run, size_of::<Run>()) };
     assert_eq!(done, 0, "{}: {frame:02x?}", std::io::Error::last_os_error());
     match run.returned {

@@ -1,4 +1,4 @@
-//! The commands that change something: drain, resume, weight, reload, restart.
+//! Commands that change state: drain, resume, weight, reload and restart.
 
 use std::path::Path;
 use std::thread::sleep;
@@ -11,28 +11,28 @@ use crate::control::messages::{AdminCommand, CommandRequest, Done, Moving, slice
 use crate::util::error::{Failure, Result};
 use crate::util::runtime::runtime;
 
-/// Interval at which the agent is asked again.
+/// Interval between polls of the agent.
 const POLL: Duration = Duration::from_millis(500);
 
-/// A restarted program answers within this time.
+/// Maximum time to wait for a restarted agent to respond.
 const RESTART: Duration = Duration::from_secs(15);
 
-/// Maximum number of slices that are named one by one.
+/// Maximum number of slices that are listed individually.
 const SLICES_TOLD: usize = 5;
 
-/// `onemac resume`, `onemac weight`.
+/// Implements `onemac resume` and `onemac weight`.
 pub fn tell(run_dir: &Path, host: Option<String>, command: AdminCommand) -> Result<()> {
     post(run_dir, "/order", &CommandRequest { host, command })
 }
 
-/// Error for a name that may be a host's or a service's.
+/// Returns the usage error for a name that could refer to either a host or a service.
 pub fn which(command: &str, name: &str) -> Failure {
     usage!(
         "specify whether `{name}` is a host or a service: `onemac {command} --host {name}` or `onemac {command} --service {name}`"
     )
 }
 
-/// `onemac drain`.
+/// Implements `onemac drain`.
 pub fn drain(run_dir: &Path, host: Option<String>, service: Option<String>, wait: bool) -> Result<()> {
     let command = AdminCommand::Drain { service: service.clone() };
     post(run_dir, "/order", &CommandRequest { host: host.clone(), command })?;
@@ -42,13 +42,13 @@ pub fn drain(run_dir: &Path, host: Option<String>, service: Option<String>, wait
     Ok(())
 }
 
-/// `onemac reload`.
+/// Implements `onemac reload`.
 pub fn reload(run_dir: &Path, force: bool, wait: bool) -> Result<()> {
     post(run_dir, if force { "/reload/force" } else { "/reload" }, &())?;
     if wait { wait_in_force(run_dir) } else { Ok(()) }
 }
 
-/// Waits until every living host has the definition that this one has read.
+/// Waits until every live host has the configuration that this host has loaded.
 pub(super) fn wait_in_force(run_dir: &Path) -> Result<()> {
     let mut progress = Progress::new();
     loop {
@@ -71,7 +71,7 @@ pub(super) fn wait_in_force(run_dir: &Path) -> Result<()> {
     }
 }
 
-/// `onemac restart`.
+/// Implements `onemac restart`.
 pub fn restart(run_dir: &Path) -> Result<()> {
     let before = inspect::status(run_dir)?;
     post(run_dir, "/restart", &())?;
@@ -107,13 +107,13 @@ pub(super) fn post(run_dir: &Path, what: &str, body: &impl serde::Serialize) -> 
     Ok(())
 }
 
-/// Sends a command to the agent; returns its answer.
+/// Sends a command to the agent and returns its response.
 pub fn send(run_dir: &Path, what: &str, body: &impl serde::Serialize) -> Result<String> {
     let done: Done = runtime()?.block_on(client::tell(run_dir, what, body))?;
     Ok(done.said)
 }
 
-/// Waits until a host accepts nothing of a service and no connection of it is left there.
+/// Waits until a host has handed over all slices of a service and has no connections to it left.
 fn wait_until_empty(run_dir: &Path, host: Option<String>, service: Option<&str>) -> Result<()> {
     let mut progress = Progress::new();
     loop {
@@ -122,7 +122,7 @@ fn wait_until_empty(run_dir: &Path, host: Option<String>, service: Option<&str>)
         let name = host.as_deref().unwrap_or(&status.host);
         let row = status.hosts.iter().find(|h| h.name.eq_ignore_ascii_case(name));
         let Some(row) = row.filter(|h| h.alive) else {
-            // The host was taken out of the definition, and ends with its connections.
+            // The host was removed from the configuration, and exits once its connections have closed.
             if name == status.host && !status.moving.is_empty() {
                 progress.tell(here(&status.moving));
                 continue;
@@ -158,7 +158,7 @@ fn wait_until_empty(run_dir: &Path, host: Option<String>, service: Option<&str>)
     }
 }
 
-/// Connections left on this host, slice by slice while these are few.
+/// Describes the connections that remain on this host, listing each slice if there are only a few.
 fn here(moving: &[Moving]) -> String {
     let found: Vec<&Moving> = moving.iter().filter(|m| m.connections.is_some_and(|n| n > 0)).collect();
     if moving.iter().any(|m| m.connections.is_none()) {
@@ -176,14 +176,14 @@ fn here(moving: &[Moving]) -> String {
     }
 }
 
-/// `3 connections left on slice 17, oldest 4 min`; an age of 0 is not known.
+/// Formats a line such as `3 connections left on slice 17, oldest 4 min`. An age of 0 means unknown.
 pub fn left(connections: u32, of: &str, oldest_s: Option<u64>) -> String {
     let what = if connections == 1 { "connection" } else { "connections" };
     let oldest = oldest_s.filter(|&s| s > 0).map_or(String::new(), |s| format!(", oldest {}", age(s)));
     format!("{connections} {what} left on {of}{oldest}")
 }
 
-/// A time in its largest unit.
+/// Formats a duration in seconds, minutes or hours.
 fn age(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_is_told_slice_by_slice_while_they_are_few() {
+    fn lists_remaining_connections_per_slice_when_few() {
         let moving = |slice, connections, oldest_s| Moving {
             service: "default".into(),
             slice,

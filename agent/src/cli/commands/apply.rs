@@ -1,4 +1,4 @@
-//! `onemac apply`: one definition for all hosts.
+//! `onemac apply`: distributes a configuration to all hosts.
 
 use std::fs;
 use std::path::Path;
@@ -12,11 +12,11 @@ use crate::control::messages::{AdminCommand, CommandRequest, Status};
 use crate::daemon::run_files;
 use crate::util::error::{Failure, Result};
 
-/// Maximum size of a definition, in bytes: it must fit into one datagram beside its headers.
+/// Maximum size of a configuration in bytes. It must fit in one datagram together with the headers.
 const LARGEST: usize = 60_000;
 
-/// Brings a definition to every living host, then to this one: it comes into force when all have it. If one refuses it, those that took
-/// it go back to the former one.
+/// Sends a configuration to every other live host and then to this one. It takes effect once all of them have it. If
+/// any host rejects it, the hosts that accepted it are rolled back.
 pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     let definition = setup::load_definition(file)?;
     let text = fs::read_to_string(file).map_err(Failure::failed)?;
@@ -43,7 +43,8 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
         Ok(())
     };
     let others = status.hosts.iter().filter(|host| host.alive && host.name != status.host);
-    // Hosts that were taken out and still run get it too: it comes into force when every living host has it.
+    // Include removed hosts that are still running, because the configuration takes effect only when every live host
+    // has it.
     let others = others.map(|host| &host.name).chain(&status.leaving);
     let hosts: Vec<&str> = others.chain([&status.host]).map(String::as_str).collect();
     for (at, host) in hosts.iter().enumerate() {

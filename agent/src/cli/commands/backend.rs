@@ -1,4 +1,4 @@
-//! `onemac backend`: the real servers of director mode.
+//! `onemac backend`: manages the real servers in director mode.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -27,7 +27,7 @@ pub fn execute(what: Backend) -> Result<()> {
     admin::post(&run_dir, "/backend", &BackendRequest { service, server, command })
 }
 
-/// Interval at which the agent is asked again, and time for which its numbers may be older than the command.
+/// Interval between polls of the agent, and how long after the command its connection counts may still be stale.
 const POLL: Duration = Duration::from_secs(1);
 const COUNTED: Duration = Duration::from_secs(8);
 
@@ -56,7 +56,7 @@ fn drain_and_wait(server: String, of: OfService) -> Result<()> {
     }
 }
 
-/// Connections of a real server on all hosts, and the hosts that have not told theirs.
+/// Returns a real server's connection count across all hosts, and the hosts that have not reported theirs.
 fn left(status: &Status, service: Option<&str>, server: &str) -> (Option<u32>, Vec<String>) {
     let services = || status.services.iter().filter(|s| service.is_none_or(|name| s.name == name));
     let is_it = |backend: &&messages::Backend| {

@@ -1,9 +1,9 @@
-//! The real servers of director mode, as a table for people.
+//! Formats the real servers of director mode as a table.
 
 use crate::control::messages::{self, Service};
 use crate::observe::conditions::Unhealthy;
 
-/// The real servers of these services, for people.
+/// Formats the real servers of these services as a human-readable table.
 pub fn table(services: &[&Service]) -> String {
     let rows: Vec<[String; COLUMNS]> = services
         .iter()
@@ -22,7 +22,7 @@ pub fn table(services: &[&Service]) -> String {
     rows.chain(services.iter().flat_map(|service| remarks(service))).collect()
 }
 
-/// Remarks below the table, on last resorts and on operators' changes.
+/// Returns the notes shown below the table, about last-resort servers and changes made by operators.
 fn remarks(service: &Service) -> Vec<String> {
     let resort = service.last_resort.as_ref();
     let resort = resort.map(|who| {
@@ -44,7 +44,7 @@ fn remarks(service: &Service) -> Vec<String> {
 
 const COLUMNS: usize = 9;
 
-/// A number in few digits, with a unit such as `k`.
+/// Formats a number compactly, with a suffix such as `k`.
 fn short(number: Option<u64>) -> String {
     let Some(number) = number else { return "-".into() };
     let units = [(1_000_000_000, "G"), (1_000_000, "M"), (1_000, "k")];
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_numbers_are_short() {
+    fn abbreviates_large_numbers() {
         let shown = [None, Some(0), Some(999), Some(1_250), Some(12_345_678), Some(9_999_999_999)].map(short);
         assert_eq!(shown, ["-", "0", "999", "1.2k", "12.3M", "9.9G"]);
     }

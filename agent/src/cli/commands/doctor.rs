@@ -1,4 +1,4 @@
-//! `onemac doctor`, as people and programs read it.
+//! `onemac doctor`: prints the diagnostic report as text or JSON.
 
 use std::path::Path;
 
@@ -29,7 +29,7 @@ pub fn doctor(file: Option<&Path>, host: Option<&str>, run_dir: &Path, json: boo
     }
 }
 
-/// The report as text: first problems, then notes, then checks that passed.
+/// Formats the report as text, with problems first, then notes, then the checks that passed.
 fn text(report: &Report) -> String {
     let of = |wanted: fn(&Finding) -> bool| report.findings.iter().filter(move |finding| wanted(finding));
     let mut text = String::new();
@@ -45,7 +45,7 @@ fn text(report: &Report) -> String {
     text + &matrix(&report.sees)
 }
 
-/// Table of delivery probes: a row for each receiver, a column for each sender.
+/// Formats the delivery probe table, with a row for each receiver and a column for each sender.
 fn matrix(sees: &Map<String, Value>) -> String {
     if sees.is_empty() {
         return String::new();

@@ -1,4 +1,4 @@
-//! `onemac events`.
+//! `onemac events`: prints the agent's event log.
 
 use std::io::{ErrorKind, Write};
 use std::path::Path;
@@ -9,10 +9,10 @@ use crate::observe::events::{Event, Level};
 use crate::util::error::{Failure, Result};
 use crate::util::runtime::runtime;
 
-/// Time for which a follower waits for an agent that is started anew.
+/// How long `--follow` waits for a restarting agent.
 const RESTART: Duration = Duration::from_secs(15);
 
-/// Prints past events; with `follow`, also new ones.
+/// Prints past events and, if `follow` is set, keeps printing new ones.
 pub fn events(run_dir: &Path, follow: bool, json: bool) -> Result<()> {
     let runtime = runtime()?;
     let mut heard = Instant::now();
@@ -35,7 +35,7 @@ pub fn events(run_dir: &Path, follow: bool, json: bool) -> Result<()> {
     }
 }
 
-/// Prints events; returns whether the output still has a reader.
+/// Prints events. Returns false if the reader has closed the pipe.
 fn print(events: &[Event], json: bool) -> Result<bool> {
     let mut out = std::io::stdout().lock();
     let mut write = || {
@@ -54,7 +54,7 @@ fn print(events: &[Event], json: bool) -> Result<bool> {
     }
 }
 
-/// `2026-12-18 06:03:11Z ! ns2  ns2 is gone: …`
+/// Formats an event as one line: the time, `!` if it is a warning, the host and the text.
 fn line(event: &Event) -> String {
     let time = event.time.get(..19).unwrap_or(&event.time).replace('T', " ");
     let mark = if event.level == Level::Warning { '!' } else { ' ' };

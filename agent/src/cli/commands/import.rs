@@ -8,10 +8,11 @@ use onemac_import::{ConfigFile, Faults, Note, Options, ipvsadm, keepalived_clust
 use crate::cli::Import;
 use crate::util::error::Result;
 
-/// Maximum nesting of included files, which also ends include loops.
+/// Maximum nesting depth of included files. This also stops include loops.
 const DEPTH: usize = 16;
 
-/// Prints the config to standard output and the notes to standard error. Fails if the config may behave differently.
+/// Prints the config to standard output and the notes to standard error. Fails if the config may behave differently
+/// from the original.
 pub fn import(source: &Import) -> Result<()> {
     let mut whole = Whole::default();
     let imported = match source {
@@ -49,7 +50,7 @@ pub fn import(source: &Import) -> Result<()> {
     }
 }
 
-/// The same file twice would pass for two nodes with equal priorities.
+/// Rejects a file that is given twice, because it would look like two nodes with equal priorities.
 fn refuse_repeated(paths: &[&PathBuf]) -> Result<()> {
     let real: Vec<PathBuf> =
         paths.iter().map(|path| path.canonicalize().unwrap_or_else(|_| (*path).clone())).collect();
@@ -59,7 +60,7 @@ fn refuse_repeated(paths: &[&PathBuf]) -> Result<()> {
     }
 }
 
-/// The host that a file is named after: `lb1.conf` and `lb1/keepalived.conf` both give `lb1`.
+/// Derives a host name from a file's path. Both `lb1.conf` and `lb1/keepalived.conf` yield `lb1`.
 fn host_name(path: &Path) -> Option<&str> {
     let names = [path.file_stem(), path.parent().and_then(Path::file_name)];
     names
@@ -69,7 +70,7 @@ fn host_name(path: &Path) -> Option<&str> {
         .find(|name| !["keepalived", "-"].contains(name))
 }
 
-/// UTF-8, or UTF-16 as some editors save it. Comments in another encoding do no harm.
+/// Decodes UTF-8, or UTF-16 as saved by some editors. Comments in other encodings are tolerated.
 fn text(bytes: Vec<u8>) -> String {
     let text = match onemac_config::decode("", bytes.clone()) {
         Ok(text) => text,
@@ -78,12 +79,13 @@ fn text(bytes: Vec<u8>) -> String {
     text.trim_start_matches('\u{feff}').to_owned()
 }
 
-/// A file with those that it includes, in their places, as keepalived reads them.
+/// Config text with its included files expanded in place, as keepalived reads it.
 #[derive(Default)]
 struct Whole {
     text: String,
     lines: usize,
-    /// Beginnings of the parts of files: line of the whole, file, and line of the file, each less one.
+    /// Where each file fragment starts: the line in the expanded text, the file, and the line in that file. Lines are
+    /// zero-based.
     parts: Vec<(usize, PathBuf, usize)>,
 }
 
@@ -122,7 +124,7 @@ impl Whole {
         }
     }
 
-    /// A note as compilers print places, with the file that the line is from.
+    /// Formats a note in compiler style, with the original file and line that it refers to.
     fn place(&self, note: &Note) -> String {
         let Some(line) = note.line else {
             return note.at(&self
@@ -137,8 +139,8 @@ impl Whole {
     }
 }
 
-/// The files that a line includes, in the order of their names. `None` if it includes none, or one of them cannot be read: then the
-/// line stays, and is told.
+/// Returns the files that a line includes, sorted by name. Returns `None` if the line is not an include or a file
+/// cannot be read, in which case the line is kept and reported later.
 fn included(file: &Path, line: &str) -> Option<Vec<(PathBuf, String)>> {
     let (keyword, pattern) = line.trim().split_once(char::is_whitespace)?;
     if !keyword.strip_prefix("include").is_some_and(|kind| matches!(kind, "" | "r" | "m" | "w" | "b" | "a")) {
@@ -166,7 +168,7 @@ fn included(file: &Path, line: &str) -> Option<Vec<(PathBuf, String)>> {
     paths.into_iter().map(read).collect()
 }
 
-/// Whether a name fits a pattern of `*` and `?`.
+/// Whether a name matches a glob pattern with `*` and `?` wildcards.
 fn matches(pattern: &[u8], name: &[u8]) -> bool {
     match (pattern.split_first(), name.split_first()) {
         (None, None) => true,
@@ -185,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn included_files_stand_in_their_places_and_lines_keep_theirs() {
+    fn expands_includes_and_preserves_line_numbers() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         fs::create_dir_all(folder.join("conf.d")).unwrap();
@@ -221,13 +223,13 @@ mod tests {
     }
 
     #[test]
-    fn one_file_cannot_stand_for_two_nodes() {
+    fn rejects_repeated_file() {
         let [a, b] = ["a.conf", "b.conf"].map(PathBuf::from);
         assert!(refuse_repeated(&[&a, &b]).is_ok() && refuse_repeated(&[&a, &b, &a]).is_err());
     }
 
     #[test]
-    fn patterns_fit_names_as_in_a_shell() {
+    fn matches_glob_patterns() {
         for (pattern, name, fits) in [
             ("*.conf", "a.conf", true),
             ("*.conf", "a.confx", false),

@@ -1,4 +1,4 @@
-//! Questions to the agent, and `onemac owner`.
+//! Queries to the agent, and the `onemac owner` command.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -34,21 +34,21 @@ pub fn known_service(status: &Status, name: Option<&str>) -> Result<()> {
     }
 }
 
-/// The agent's status, with the packet counters, which only the kernel knows.
+/// Returns the agent's status, with the packet counters read from the kernel.
 pub fn whole_status(run_dir: &Path) -> Result<Status> {
     let mut status = status(run_dir)?;
     status.counters.packets = traffic::Counters::default().read();
     Ok(status)
 }
 
-/// The same, sorted for people: living hosts first, and h2 before h10.
+/// Like `whole_status`, but sorted for display: live hosts first, in natural order (h2 before h10).
 pub fn sorted_status(run_dir: &Path) -> Result<Status> {
     let mut status = whole_status(run_dir)?;
     status.hosts.sort_by_cached_key(|host| (!host.alive, natural(&host.name)));
     Ok(status)
 }
 
-/// `onemac owner`, asking the agent.
+/// Implements `onemac owner` by querying the agent.
 pub fn owner_by_agent(
     client: IpAddr,
     port: Option<u16>,
@@ -57,14 +57,14 @@ pub fn owner_by_agent(
     json: bool,
 ) -> Result<()> {
     let port = port.map(|port| format!("&port={port}")).unwrap_or_default();
-    // Encoded, so that the agent can answer for any text that there is no such service.
+    // Percent-encode the name, so that any input reaches the agent and gets a proper "unknown service" error.
     let encoded = |name: &str| name.bytes().map(|byte| format!("%{byte:02X}")).collect::<String>();
     let service = service.map(|name| format!("&service={}", encoded(name))).unwrap_or_default();
     // Colons are fine in a query (RFC 3986, 3.4).
     print_owner(&ask::<Owner>(run_dir, &format!("/owner?client={client}{port}{service}"))?, json)
 }
 
-/// `onemac owner --config`, computing.
+/// Implements `onemac owner --config` by computing the owner from the config file.
 pub fn owner_by_file(
     client: IpAddr,
     port: Option<u16>,
@@ -96,7 +96,7 @@ fn print_owner(owner: &Owner, json: bool) -> Result<()> {
     let place = format!("{} is in slice {} of service {}", owner.client, owner.slice, owner.service);
     match (&owner.owner, &owner.claimed_by) {
         (Some(name), _) => println!("{place}, owned by {name}"),
-        // This host has yet to join.
+        // This host has not joined the cluster yet.
         (None, Some(name)) => println!("{place}, currently served by {name}"),
         (None, None) => println!("{place}, which has no owner"),
     }

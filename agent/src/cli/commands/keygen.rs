@@ -1,4 +1,4 @@
-//! `onemac keygen`: a secret for a new cluster, and the steps by which a running one changes its secret.
+//! `onemac keygen`: generates the secret for a new cluster, and rotates the secret of a running one.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -8,7 +8,7 @@ use std::path::Path;
 use crate::config::secret::{Secret, Secrets};
 use crate::util::error::Result;
 
-/// Makes a secret for a new cluster, in a new file or printed.
+/// Generates a secret for a new cluster, and writes it to a new file or prints it.
 pub fn create(file: Option<&Path>) -> Result<()> {
     let text = Secrets::of(Secret::random()?).to_text();
     let Some(file) = file else {
@@ -16,7 +16,7 @@ pub fn create(file: Option<&Path>) -> Result<()> {
         return Ok(());
     };
     let written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file).and_then(|mut f| {
-        // A secret that was written in part is removed.
+        // Remove a partially written file.
         f.write_all(text.as_bytes()).and_then(|()| f.sync_all()).inspect_err(|_| {
             let _ = fs::remove_file(file);
         })

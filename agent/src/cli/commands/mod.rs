@@ -1,4 +1,4 @@
-//! The commands, one function each; the longer ones in files of their own.
+//! The CLI commands, one function each. Longer commands have their own modules.
 
 mod admin;
 mod apply;
@@ -42,10 +42,10 @@ use crate::util::names::counted;
 use crate::util::runtime::runtime;
 use crate::util::stdout::print_json;
 
-/// Time within which a restarted agent has come back.
+/// How long to wait for a restarted agent to come back.
 const COMES_BACK: Duration = Duration::from_secs(3);
 
-/// Carries out a command.
+/// Executes a command.
 pub fn execute(command: Command) -> Result<()> {
     match command {
         Command::Run { config, host, record, run_dir } => {
@@ -138,7 +138,7 @@ fn check(file: &Path) -> Result<()> {
     for note in definition.notes() {
         eprintln!("note: {note}");
     }
-    // A definition may be checked on a machine without the secret.
+    // A configuration may be checked on a machine that does not have the secret.
     let secret = setup::secret_path(file, &definition);
     if !secret.exists() {
         let secret = secret.display();
@@ -151,7 +151,7 @@ fn check(file: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether several hosts forward to servers whose answers find back to one of them at most.
+/// Whether several directors NAT to real servers whose replies can return through at most one of them.
 fn loses_answers(service: &Service) -> bool {
     let elsewhere = |server: &Server| server.address != ServerAddress::Local;
     service.mode == Mode::Shared
@@ -169,7 +169,7 @@ fn plan_of(file: &Path, host: Option<&str>, alive: Option<&[String]>) -> Result<
     let secrets = Secrets::load(&setup::secret_path(file, &definition));
     let wanted = match secrets {
         Ok(secrets) => setup::wanted(&definition, host, &secrets),
-        // A plan is for reading and must not need the secret; only the seed in it does.
+        // A plan is only informational, so it must work without the secret. Only its hash seed depends on the secret.
         Err(why) => {
             eprintln!("note: {why}; the plan shows a placeholder hash seed");
             let zeros = Secrets::parse(&"0".repeat(64)).map_err(Failure::failed)?;
@@ -179,14 +179,14 @@ fn plan_of(file: &Path, host: Option<&str>, alive: Option<&[String]>) -> Result<
     Ok(plan::plan(&definition, host, alive, wanted))
 }
 
-/// Removes the rules and devices that the last host of a cluster left in its kernel when it was told to stop, unless an
-/// agent goes on by then. Its operator's decisions stay.
+/// Removes the rules and interfaces that the last host of a cluster left in the kernel when it was stopped, unless a
+/// new agent has started in the meantime. Changes made by the operator are kept.
 fn clean_left(run_dir: &Path) -> Result<()> {
     runtime()?.block_on(async {
         let mut end = signal(SignalKind::terminate()).map_err(Failure::failed)?;
         tokio::select! {
             () = tokio::time::sleep(COMES_BACK) => {}
-            // systemd ends the processes that a stopped unit has left.
+            // systemd terminates any processes left behind by a stopped unit.
             _ = end.recv() => {}
         }
         Ok::<_, Failure>(())

@@ -1,4 +1,5 @@
-//! Progress of long work: on a terminal one line that replaces itself, elsewhere a line for each change.
+//! Progress output for long operations. On a terminal it updates one line in place, and otherwise it prints a line for
+//! each change.
 
 use std::io::{IsTerminal, Write, stdout};
 
@@ -19,7 +20,7 @@ impl Progress {
             return;
         }
         match self.in_place {
-            // Goes back to the start of the line, and clears it.
+            // Return to the start of the line and clear it.
             true => print!("\r\x1b[K{}", text.replace('\n', "; ")),
             false => println!("{text}"),
         }
@@ -27,7 +28,7 @@ impl Progress {
         self.told = text;
     }
 
-    /// The same, but only on a terminal: the reader of a pipe wants the end.
+    /// Like `tell`, but prints only on a terminal, because a pipe's reader wants just the final result.
     pub fn pass_time(&mut self, text: String) {
         if self.in_place {
             self.tell(text);
@@ -36,7 +37,7 @@ impl Progress {
 }
 
 impl Drop for Progress {
-    /// Clears the line, so that the next output begins a line of its own.
+    /// Clears the line, so that the next output starts on an empty one.
     fn drop(&mut self) {
         if self.in_place && !self.told.is_empty() {
             print!("\r\x1b[K");

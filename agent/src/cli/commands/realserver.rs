@@ -9,7 +9,7 @@ use crate::realserver::{example, plan};
 use crate::util::error::Result;
 use crate::util::runtime::runtime;
 
-/// Carries out a subcommand of `onemac realserver`.
+/// Executes a subcommand of `onemac realserver`.
 pub fn execute(action: &Realserver) -> Result<()> {
     let runtime = runtime()?;
     match action {
@@ -34,7 +34,7 @@ pub fn execute(action: &Realserver) -> Result<()> {
             tell(runtime.block_on(apply(&plan, &name, run_dir))?, "already configured; nothing was changed");
         }
         Realserver::Clean { of: ServiceOf { file, service, run_dir } } => {
-            // Only the cluster's name matters, so a definition with which no agent runs will do.
+            // Only the cluster name is needed, so accept a configuration that an agent would reject.
             let name = full_name(&setup::read_definition(file)?, service);
             tell(runtime.block_on(clean(&name, run_dir))?, "nothing to clean up for this service");
         }
@@ -42,7 +42,8 @@ pub fn execute(action: &Realserver) -> Result<()> {
     Ok(())
 }
 
-/// A machine may serve several clusters, and each may have a service of this name.
+/// Qualifies the service name with the cluster name, because a machine may serve several clusters that have services
+/// with the same name.
 fn full_name(definition: &Definition, service: &str) -> String {
     format!("{}/{service}", definition.cluster)
 }

@@ -1,4 +1,4 @@
-//! `onemac replay`: prints the decisions of a recorded core, and their reasons.
+//! `onemac replay`: replays a recording through the core, and prints its decisions and their causes.
 
 use std::path::Path;
 
@@ -13,8 +13,8 @@ use crate::observe::conditions::{Unhealthy, event};
 use crate::storage::recording::{self, Entry, RunHeader};
 use crate::util::error::Result;
 
-/// Feeds a recording to the core again and prints every input that led to a decision, and the decision;
-/// with `all`, every input.
+/// Replays a recording through the core, and prints each decision with the input that caused it. If `all` is set,
+/// prints every input.
 pub fn replay(path: &Path, all: bool) -> Result<()> {
     let cannot = |e: std::io::Error| failed!("cannot replay {}: {e}", path.display());
     let mut run: Option<(RunHeader, Node)> = None;
@@ -75,7 +75,7 @@ fn print_decisions(node: &mut Node, at: Time) {
 
 struct Decision {
     text: String,
-    /// Whether it is more than a heartbeat or a renewal.
+    /// Whether the decision is significant, unlike a routine heartbeat or renewal.
     matters: bool,
 }
 
@@ -196,7 +196,7 @@ fn total(slices: &Claims) -> u32 {
     slices.values().map(SliceSet::len).sum()
 }
 
-/// A report in a few words.
+/// Summarises a report in a few words.
 fn word(report: &Report, stamp: Stamp) -> String {
     let view = report.view.map_or_else(|| "no view".into(), |id| format!("view {id}"));
     let slices = total(&report.claims);

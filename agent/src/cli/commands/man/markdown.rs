@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_become_roff() {
+    fn converts_markdown_to_roff() {
         let text = "# T\n\nA `k-v` and\n[a link](x.md#y).\n\n## `timing`\n\n- one\n  more\n\n| Key | Default | Value |\n|---|---|---|\n| `a` | `1` | some |\n\n```yaml\n.x: \\\n```\n";
         let roff = ".PP\nA \\fBk\\-v\\fR and a link.\n.SH \"TIMING\"\n.IP \\(bu 2\none more\n\
                     .TP\n\\fBa\\fR\nsome. Default: \\fB1\\fR.\n.PP\n.EX\n\\&.x: \\e\n.EE\n";
