@@ -11,11 +11,11 @@ use tokio::net::{TcpSocket, TcpStream};
 use crate::clock::Clock;
 use crate::failure::io_text;
 
-/// Limit of a server's answer in one try, in KiB: a handshake with a long chain, headers, and a body of 64 KiB (or a DNS
-/// message, which cannot be longer) need less.
+/// Maximum amount of data read from a server in one attempt, in KiB. This is enough for a handshake with a long
+/// certificate chain, the headers and a 64 KiB body, which is also the maximum size of a DNS message.
 const MOST_KIB: usize = 256;
 
-/// A connection whose reading fails after [`MOST_KIB`].
+/// A connection on which reads fail after [`MOST_KIB`] KiB.
 #[derive(Debug)]
 pub(crate) struct Bounded {
     stream: TcpStream,
@@ -26,13 +26,13 @@ impl Bounded {
     pub(crate) async fn connect(Ends { from, to }: Ends, clock: Clock) -> Result<Self, String> {
         let fail = |error: io::Error| io_text(&error);
         let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }.map_err(fail)?;
-        // Without a bind, the kernel chooses the port by both ends, and can reuse one that waits for late segments of another
-        // connection.
+        // Without a bind, the kernel picks the port based on both endpoints, so it can reuse a port that another
+        // connection has left in TIME_WAIT.
         if !from.ip().is_unspecified() {
             socket.bind(from).map_err(fail)?;
         }
         let stream = clock.step("no connection", socket.connect(to)).await?.map_err(fail)?;
-        // On a port of the ephemeral range without a listener, a socket may connect to itself.
+        // A socket may connect to itself if the target port is in the ephemeral range and has no listener.
         if stream.local_addr().ok() == stream.peer_addr().ok() {
             return Err("connection refused".to_owned());
         }
@@ -40,7 +40,7 @@ impl Bounded {
     }
 }
 
-/// Both ends of a socket.
+/// The local and remote addresses of a socket.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ends {
     pub(crate) from: SocketAddr,
@@ -48,13 +48,13 @@ pub(crate) struct Ends {
 }
 
 impl Ends {
-    /// To a shared address, from the same one. The kernel would choose it anyway; but the bind fails while the address is not
-    /// on this host, when another host would answer.
+    /// Returns endpoints for connecting to a VIP from the same VIP. The kernel would choose that source anyway, but the
+    /// explicit bind fails while the address is not on this host, which prevents another host from responding.
     pub(crate) fn here(to: SocketAddr) -> Self {
         Ends { from: SocketAddr::new(to.ip(), 0), to }
     }
 
-    /// To another machine, from an address that the kernel chooses.
+    /// Returns endpoints for connecting to another machine from a source address chosen by the kernel.
     pub(crate) fn elsewhere(to: SocketAddr) -> Self {
         let any: IpAddr =
             if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };

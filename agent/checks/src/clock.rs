@@ -1,10 +1,10 @@
-//! Time limit of one try.
+//! The time limit of a single check attempt.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-/// One deadline for all steps of a try.
+/// A deadline shared by all steps of an attempt.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     deadline: Instant,
@@ -16,12 +16,12 @@ impl Clock {
         Clock { deadline: Instant::now() + limit, limit }
     }
 
-    /// Waits for a step. If the time ends before, the error begins with `what`, such as "no answer".
+    /// Awaits a step. On timeout, returns an error message that starts with `what`, such as "no response".
     pub(crate) async fn step<T>(&self, what: &str, step: impl Future<Output = T>) -> Result<T, String> {
         timeout_at(self.deadline, step).await.map_err(|_| format!("{what} within {}", self.limit()))
     }
 
-    /// The instant at which this fraction of the time has passed; 1 is all of it.
+    /// Returns the instant at which the given fraction of the time limit has elapsed, where 1 is the deadline.
     pub(crate) fn part(&self, part: f64) -> Instant {
         self.deadline - self.limit.mul_f64(1.0 - part)
     }

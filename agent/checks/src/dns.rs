@@ -1,4 +1,4 @@
-//! One DNS query over UDP or TCP, and the check of its answer.
+//! Sends a DNS query over UDP or TCP and validates the response.
 
 use std::borrow::Cow;
 use std::io;
@@ -18,13 +18,13 @@ use crate::clock::Clock;
 use crate::failure::{io_text, shown};
 use crate::own_address::{HERE, own_address};
 
-/// Largest answer over UDP that we ask for, in bytes: the value of DNS Flag Day 2020.
+/// Maximum UDP response size that we advertise, in bytes, as recommended by DNS Flag Day 2020.
 const PAYLOAD: u16 = 1232;
 
-/// Number of messages that do not answer our query until the server counts as broken.
+/// Number of messages unrelated to our query after which the server is considered broken.
 const UNRELATED_MAX: usize = 100;
 
-/// A query with its id.
+/// An encoded query and its ID.
 #[derive(Debug)]
 pub(crate) struct Question {
     query: Query,
@@ -32,7 +32,7 @@ pub(crate) struct Question {
     bytes: Vec<u8>,
 }
 
-/// Requirements on an answer.
+/// Expectations for a response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Wanted<'a> {
     pub rcode: Rcode,
@@ -47,7 +47,8 @@ impl Question {
         name.set_fqdn(true);
         let record: RecordType = record.as_str().parse().map_err(|error| fail(&error))?;
         let query = Query::query(name.clone(), record);
-        // The id is random. Recursion is desired, as by clients; a nameserver that is no resolver ignores that.
+        // The ID is random. Recursion is requested, as clients do, and a nameserver that is not a resolver ignores the
+        // flag.
         let mut message = Message::query();
         message.metadata.recursion_desired = true;
         message.add_query(query.clone());
@@ -58,7 +59,8 @@ impl Question {
         Ok(Question { query, id: message.metadata.id, bytes })
     }
 
-    /// Parses a message that answers this query; `None` for others. An error response may lack the question.
+    /// Parses a message, and returns `None` unless it is a response to this query. An error response may omit the
+    /// question section.
     fn answered_by(&self, bytes: &[u8]) -> Option<Message> {
         let message = Message::from_vec(bytes).ok()?;
         let metadata = &message.metadata;
@@ -70,7 +72,7 @@ impl Question {
         (metadata.id == self.id && metadata.message_type == MessageType::Response && asked).then_some(message)
     }
 
-    /// Checks an answer; the error says what is wrong.
+    /// Validates a response. The error describes what is wrong with it.
     fn judge(&self, message: &Message, wanted: Wanted<'_>) -> Result<(), String> {
         let rcode = rcode_name(message.metadata.response_code);
         if rcode != wanted.rcode.as_str() {
@@ -79,7 +81,7 @@ impl Question {
         if let Some(why) = unanswered(message) {
             return Err(why);
         }
-        // A truncated answer sends the client to TCP: the server works.
+        // A truncated response tells the client to retry over TCP, so the server is working.
         let (Some(data), false) = (wanted.answer, message.metadata.truncation) else { return Ok(()) };
         let records = message.answers.iter().filter(|record| record.record_type() == self.query.query_type);
         let found: Vec<String> = records.map(|record| record.data.to_string()).collect();
@@ -93,8 +95,9 @@ impl Question {
     }
 }
 
-/// Explains a NOERROR response that says nothing about the name: a referral (RFC 2308, section 2.2), or an empty response from a
-/// server that is neither authoritative nor recursive. A real "no such record" (NODATA) is not one of these.
+/// Explains a NOERROR response that says nothing about the name. That is either a referral (RFC 2308, section 2.2) or
+/// an empty response from a server that is neither authoritative nor recursive. Returns `None` for a genuine "no such
+/// record" response (NODATA).
 fn unanswered(message: &Message) -> Option<String> {
     let flags = &message.metadata;
     let authority = |kind| message.authorities.iter().find(|record| record.record_type() == kind);
@@ -112,7 +115,7 @@ fn unanswered(message: &Message) -> Option<String> {
     Some(format!("{what}; the server has not loaded the zone and does not recurse"))
 }
 
-/// Sends one datagram, and again after half of the time, since a datagram may be lost.
+/// Sends the query over UDP, and retransmits it after half of the timeout in case a datagram was lost.
 pub(crate) async fn ask_by_udp(
     ends: Ends,
     question: &Question,
@@ -121,14 +124,14 @@ pub(crate) async fn ask_by_udp(
 ) -> Result<(), String> {
     let mut unrelated = 0;
     let asking = async {
-        // The bind fails while the address is not on this host, when another host would answer.
+        // The bind fails while the address is not on this host, which prevents another host from responding.
         let there = UdpSocket::bind(ends.from).await?;
         let own = own_address(ends.from.ip()).filter(|_| !ends.from.ip().is_unspecified());
         let socket = match own {
             Some(own) => UdpSocket::bind((own, 0)).await?,
             None => there,
         };
-        // Fails without the privilege, and then another host may answer.
+        // This fails without the required privilege, in which case another host may respond.
         let _ = setsockopt(&socket, nix::sys::socket::sockopt::Priority, &HERE.cast_signed());
         tell_errors(&socket, ends.to)?;
         socket.send_to(&question.bytes, ends.to).await?;
@@ -202,7 +205,7 @@ pub(crate) async fn ask_by_tcp(
     finish(asked, unrelated).and_then(|answer| question.judge(&answer, wanted))
 }
 
-/// The result of a query. An error also mentions other messages that were received.
+/// Converts the outcome of a query into a result. An error also mentions any unrelated messages that were received.
 fn finish(
     asked: Result<std::io::Result<Option<Message>>, String>,
     unrelated: usize,
@@ -220,7 +223,7 @@ fn finish(
     })
 }
 
-/// Whether a record has the data that the definition wants. Names have no case and may end in a dot.
+/// Returns whether a record's data matches the configured value. Names are case-insensitive and may end in a dot.
 fn is_same(kind: RecordType, found: &str, wanted: &str) -> bool {
     if kind == RecordType::TXT {
         return found == wanted || found == wanted.trim_matches('"');
@@ -231,7 +234,7 @@ fn is_same(kind: RecordType, found: &str, wanted: &str) -> bool {
     words(found) == words(wanted)
 }
 
-/// Name of a response code, spelled as in the definition.
+/// Returns the name of a response code, spelled as in the config file.
 fn rcode_name(code: ResponseCode) -> Cow<'static, str> {
     let known = match code {
         ResponseCode::NoError => Rcode::NoError,
@@ -257,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_type_and_code_of_the_definition_is_known() {
+    fn supports_all_configurable_record_types_and_rcodes() {
         for record in Asked::ALL {
             let question = Question::new("example.org", *record).unwrap();
             assert_eq!(question.query.query_type.to_string(), record.as_str());
@@ -269,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn data_is_compared_as_people_write_it() {
+    fn record_comparison_normalises_names_and_quotes() {
         assert!(is_same(RecordType::MX, "10 mail.example.org.", "10 Mail.Example.org"));
         assert!(is_same(RecordType::A, "192.0.2.1", "192.0.2.1"));
         assert!(!is_same(RecordType::A, "192.0.2.10", "192.0.2.1"));
@@ -278,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_answers() {
+    fn handles_corrupted_responses() {
         let question = Question::new("example.org", Asked::Txt).unwrap();
         let mut answer = Message::response(question.id, OpCode::Query);
         answer.add_query(question.query.clone());

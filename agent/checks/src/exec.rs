@@ -1,7 +1,9 @@
-//! Runs a command as a check, or with data on its standard input: in a process group of its own, which is killed at the timeout.
+//! Runs a command, either as a health check or with data on its standard input. It runs in its own process group, which
+//! is killed on timeout.
 //!
-//! Commands are started by posix_spawn, never by fork: fork holds the allocator's and the memory map's locks, for which the
-//! agent's loop would wait. posix_spawn cannot run code before exec, so setpriv(1) changes the user.
+//! Commands are started with posix_spawn and never with fork, because fork holds the allocator and memory map locks and
+//! would block the agent's main loop. posix_spawn cannot run code before exec, so setpriv(1) is used to change the
+//! user.
 
 use std::fs;
 use std::io::{self, Write};
@@ -24,24 +26,24 @@ use crate::failure::{SHOWN, io_text, shown};
 use crate::own_address::GROUP;
 use crate::sandbox::Sandbox;
 
-/// Default user of a command.
+/// The user that commands run as by default.
 const USER: &str = "nobody";
-/// The group of a user number that `/etc/passwd` does not know: Debian's `nogroup`.
+/// Group for a numeric user ID that is not in `/etc/passwd`. This is Debian's `nogroup`.
 const NOGROUP: u32 = 65534;
 /// Paths at which util-linux installs setpriv.
 const SETPRIV: [&str; 2] = ["/usr/bin/setpriv", "/bin/setpriv"];
 /// Environment of every command.
 const ENVIRONMENT: [(&str, &str); 2] =
     [("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"), ("LC_ALL", "C.UTF-8")];
-/// Limit of a command's output, in KiB. A command that writes more is killed.
+/// Maximum output of a command, in KiB. A command that writes more is killed.
 const OUTPUT_KIB: usize = 1024;
-/// A command is the first to go when memory is short (proc(5), `oom_score_adj`); the agent itself is the last.
+/// Makes the OOM killer pick a command first (see `oom_score_adj` in proc(5)). The agent itself is picked last.
 const OOM_SCORE: &str = "1000";
 
 /// A command that is run repeatedly as the agent's own user, each time with data on its standard input.
 ///
-/// The agent bears a command that hangs, fails, starts others or writes without end. Processes that it leaves running in its
-/// process group are killed.
+/// The agent tolerates a command that hangs, fails, spawns other processes or produces endless output. Any processes
+/// left running in its process group are killed.
 #[derive(Debug)]
 pub struct Hook {
     command: Vec<String>,
@@ -49,16 +51,16 @@ pub struct Hook {
 }
 
 impl Hook {
-    /// The program's path and its arguments.
+    /// Creates a hook from the program's path and its arguments.
     #[must_use]
     pub fn new(command: Vec<String>) -> Self {
         Hook { command, lingering: None }
     }
 
-    /// Runs the command to its end, or kills it after `limit`. It gets at most 4,000 bytes of `input`.
+    /// Runs the command to completion, or kills it after `limit`. At most 4,000 bytes of `input` are passed to it.
     ///
     /// # Errors
-    /// One short sentence: why it could not be run, or how it failed.
+    /// Returns a short message that explains why the command could not be run or how it failed.
     pub async fn run(&mut self, input: &[u8], limit: Duration) -> Result<(), String> {
         let user = geteuid().as_raw().to_string();
         // An empty pipe has room for at least a page, so writing does not wait for the command to read.
@@ -77,18 +79,18 @@ pub(crate) struct Running {
     reaped: bool,
 }
 
-/// Input of a command, besides its arguments.
+/// Input that is passed to a command in addition to its arguments.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Given<'a> {
     Nothing,
-    /// The server to try, in its environment.
+    /// The server to check, passed in environment variables.
     Server(SocketAddr),
     /// Data on its standard input.
     Input(&'a [u8]),
 }
 
-/// Runs a command to its end, and returns the beginning of its output. A command that was killed at the timeout and has
-/// not ended is left in `lingering`.
+/// Runs a command to completion and returns the start of its output. A command that was killed on timeout but has not
+/// exited yet is stored in `lingering`.
 pub(crate) async fn run(
     command: &[String],
     user: Option<&str>,
@@ -103,7 +105,7 @@ pub(crate) async fn run(
     let (mut running, mut output) = start(command, user, given)?;
     let mut said = Said::default();
     let watched = clock.step("did not finish", watch(&running, &mut output, &mut said)).await;
-    // Kills the rest of the group too. Its number is still ours, since the leader has not been reaped.
+    // Kill the rest of the group too. The group ID cannot have been reused, because the leader has not been reaped.
     running.kill();
     said.take_what_is_there(&output);
     let has_exited = matches!(watched, Ok(Ok(())));
@@ -129,7 +131,7 @@ pub(crate) async fn run(
     })
 }
 
-/// The name of the user that a check runs as; `None` for root.
+/// Returns the name of the user that a check runs as, or `None` for root.
 fn unprivileged(user: Option<&str>) -> Option<&str> {
     let default = if geteuid().is_root() { USER } else { "the agent's user" };
     Some(user.unwrap_or(default)).filter(|user| !matches!(*user, "root" | "0"))
@@ -163,7 +165,7 @@ fn start(command: &[String], user: Option<&str>, given: Given<'_>) -> Result<(Ru
     let end = pidfd_open(group, PidfdFlags::empty()).map_err(io::Error::from).and_then(watched);
     match end {
         Ok(end) => {
-            // The command may have ended already.
+            // The command may already have exited.
             let _ = fs::write(format!("/proc/{}/oom_score_adj", child.id()), OOM_SCORE);
             Ok((Running { child, group, end, reaped: false }, output))
         }
@@ -175,34 +177,35 @@ fn start(command: &[String], user: Option<&str>, given: Given<'_>) -> Result<(Ru
     }
 }
 
-/// Marks all open files so that no command inherits them. Netlink sockets of C libraries are not marked when they are
-/// opened. A kernel before 5.11 refuses, and the command may inherit them.
+/// Marks all open files as close-on-exec so that commands do not inherit them. C libraries do not set that flag on
+/// their netlink sockets. The call fails on kernels before 5.11, where a command may therefore inherit them.
 fn leave_no_file_open() {
     // SAFETY: the call takes no pointer, and with this flag it closes nothing.
     let _ = unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
 }
 
-/// Registers a process's descriptor, which becomes readable when the process has ended.
+/// Registers a pidfd with the runtime. It becomes readable when the process exits.
 fn watched(process: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: an `OwnedFd` is one descriptor, which stays open until it is dropped.
+    // SAFETY: an `OwnedFd` always refers to the same descriptor, which stays open until it is dropped.
     let registered = unsafe { AsyncFd::register_with_interest(process, Interest::READABLE) };
     registered.map_err(io::Error::from)
 }
 
-/// Builds the command, run by setpriv, without options that would make the standard library fork.
+/// Builds the setpriv invocation for a command, avoiding options that would make the standard library use fork.
 fn prepare(command: &[String], user: Option<&str>, is_check: bool) -> Result<Command, String> {
     let Some(setpriv) = SETPRIV.iter().find(|path| Path::new(path).exists()) else {
         return Err(format!("cannot start the command: {} is missing; install util-linux", SETPRIV[0]));
     };
     let mut prepared = Command::new(setpriv);
-    // The command is killed with the agent.
+    // Kill the command when the agent exits.
     prepared.arg("--pdeathsig=KILL");
     let identity = identity(user)?;
     if let Some((uid, _)) = identity {
         prepared.args([format!("--reuid={uid}").as_str(), "--no-new-privs", "--inh-caps=-all"]);
     }
     match identity.map_or(getegid().as_raw(), |(_, gid)| gid) {
-        // The rules keep this group's packets for a shared address on this host. The user's own group still opens files.
+        // The nftables rules keep this group's packets for a VIP on this host. The user's own group is retained for
+        // file access.
         gid if is_check && geteuid().is_root() => {
             prepared.args([format!("--regid={GROUP}"), format!("--groups={gid}")]);
         }
@@ -219,9 +222,9 @@ fn prepare(command: &[String], user: Option<&str>, is_check: bool) -> Result<Com
     Ok(prepared)
 }
 
-/// The ids of the user and its group; `None` keeps the agent's own.
+/// Returns the user and group IDs to switch to, or `None` to keep the agent's own.
 ///
-/// Reads only `/etc/passwd`: other sources of users may never answer.
+/// Only `/etc/passwd` is read, because lookups in other user databases may hang.
 fn identity(user: Option<&str>) -> Result<Option<(u32, u32)>, String> {
     let own = geteuid();
     if user.is_none() && !own.is_root() {
@@ -240,7 +243,7 @@ fn identity(user: Option<&str>) -> Result<Option<(u32, u32)>, String> {
     }
 }
 
-/// Finds a user by name or number in the text of `/etc/passwd`.
+/// Looks up a user by name or numeric ID in the contents of `/etc/passwd`.
 fn find_user(users: &str, user: &str) -> Option<(u32, u32)> {
     let number = user.parse().ok();
     let known = users.lines().find_map(|line| {
@@ -251,7 +254,7 @@ fn find_user(users: &str, user: &str) -> Option<(u32, u32)> {
     known.or(number.map(|uid| (uid, NOGROUP)))
 }
 
-/// Reads until the command ends, even if other processes still have its output open.
+/// Reads the output until the command exits, even if other processes still hold the pipe open.
 async fn watch(running: &Running, output: &mut Receiver, said: &mut Said) -> Result<(), String> {
     let mut open = true;
     let mut buffer = [0; 4096];
@@ -271,14 +274,14 @@ async fn watch(running: &Running, output: &mut Receiver, said: &mut Said) -> Res
 }
 
 impl Running {
-    /// Kills the group, unless its leader has been reaped: then the number may be another group's.
+    /// Kills the process group, unless its leader has been reaped and the ID may have been reused.
     fn kill(&self) {
         if !self.reaped {
             let _ = kill_process_group(self.group, Signal::KILL);
         }
     }
 
-    /// Reaps the command and returns its status, if it has ended.
+    /// Reaps the command and returns its status if it has exited.
     fn status(&mut self) -> Option<ExitStatus> {
         let status = self.child.try_wait().ok().flatten();
         self.reaped |= status.is_some();
@@ -286,7 +289,7 @@ impl Running {
     }
 }
 
-/// Kills a command that is dropped while it runs, and reaps it as soon as it has ended.
+/// Kills the command if it is still running, and reaps it once it has exited.
 impl Drop for Running {
     fn drop(&mut self) {
         self.kill();
@@ -304,7 +307,7 @@ impl Drop for Running {
     }
 }
 
-/// Beginning and end of a command's output.
+/// The start and end of a command's output.
 #[derive(Debug, Default)]
 struct Said {
     first: Vec<u8>,
@@ -322,7 +325,8 @@ impl Said {
         self.last.drain(..beyond);
     }
 
-    /// Reads the rest of the pipe. The group writes no more, and other writers are not waited for.
+    /// Drains the data that is already in the pipe. The process group has stopped writing, and this does not wait for
+    /// other writers.
     fn take_what_is_there(&mut self, output: &Receiver) {
         let mut buffer = [0; 4096];
         while self.total <= OUTPUT_KIB * 1024
@@ -356,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn of_the_output_both_ends_are_kept() {
+    fn keeps_start_and_end_of_output() {
         let mut said = Said::default();
         for _ in 0..1000 {
             said.add(b"some words and ");

@@ -1,4 +1,4 @@
-//! Reason of a failed try, as one short sentence.
+//! Short, one-line descriptions of why a check attempt failed.
 
 use std::error::Error;
 use std::fmt;
@@ -7,15 +7,15 @@ use std::net::SocketAddr;
 
 use onemac_config::Protocol;
 
-/// Longest quoted text of a server or command, in bytes: it goes into one line of the log.
+/// Maximum length of text quoted from a server or command, in bytes. It has to fit on one log line.
 pub(crate) const SHOWN: usize = 200;
 
-/// Reason of a failed try, with its address and protocol if the check has one.
+/// The reason why an attempt failed, with the address and protocol if the check has them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     place: Option<(SocketAddr, Protocol)>,
     why: String,
-    /// Number of other places that failed.
+    /// Number of other endpoints that also failed.
     others: usize,
 }
 
@@ -29,7 +29,7 @@ impl Failure {
     }
 }
 
-/// A failure without a place: a command's, or one of the definition.
+/// Creates a failure that has no endpoint, such as a failed command or a configuration error.
 impl From<String> for Failure {
     fn from(why: String) -> Self {
         Failure { place: None, why, others: 0 }
@@ -51,7 +51,7 @@ impl fmt::Display for Failure {
 
 impl Error for Failure {}
 
-/// Text of an I/O error, without the error number.
+/// Returns the message of an I/O error, without the error number.
 pub(crate) fn io_text(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
@@ -65,7 +65,7 @@ pub(crate) fn io_text(error: &io::Error) -> String {
     }
 }
 
-/// Text of a server or command, as one line of at most [`SHOWN`] bytes without control characters.
+/// Sanitises text from a server or command into one line of at most [`SHOWN`] bytes without control characters.
 pub(crate) fn shown(said: &[u8]) -> String {
     let text = String::from_utf8_lossy(said);
     let words: Vec<&str> =
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_is_one_sentence() {
+    fn formats_failure_on_one_line() {
         let place = "192.0.2.53:53".parse().unwrap();
         let failure = Failure::at(place, Protocol::Udp, "no response within 500 ms".to_owned());
         assert_eq!(failure.to_string(), "192.0.2.53:53/udp: no response within 500 ms");
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_said_is_one_line_that_no_terminal_obeys() {
+    fn sanitises_and_truncates_untrusted_text() {
         assert_eq!(shown(b" a\r\n\x1b[31mb\0\xff\t c "), "a [31mb \u{fffd} c");
         let long = shown("é".repeat(150).as_bytes());
         assert_eq!((long.len(), long.chars().last()), (SHOWN + '…'.len_utf8(), Some('…')));

@@ -1,6 +1,7 @@
-//! Load that a real server reports.
+//! Parses the load that a real server reports.
 
-/// The percentage with which an answer begins: `75`, `75%` or `75 busy`; `None` if it begins with anything else.
+/// Parses the percentage at the start of a response, such as `75`, `75%` or `75 busy`. Returns `None` if the response
+/// starts with anything else.
 pub(crate) fn percentage(answer: &[u8]) -> Option<u8> {
     let answer = answer.trim_ascii_start();
     let digits = answer.iter().take_while(|byte| byte.is_ascii_digit()).count();
@@ -16,7 +17,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_whole_percentage_counts() {
+    fn accepts_only_integer_percentages() {
         for (answer, said) in [("75", 75), (" 0%\n", 0), ("100 % idle", 100), ("007\r\nok", 7)] {
             assert_eq!(percentage(answer.as_bytes()), Some(said), "{answer}");
         }

@@ -1,4 +1,4 @@
-//! One HTTP/1.1 request, and the check of its answer.
+//! Sends an HTTP/1.1 request and validates the response.
 
 use std::error::Error;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -18,30 +18,31 @@ use crate::failure::{io_text, shown};
 use crate::feedback::percentage;
 use crate::md5::Md5;
 
-/// Part of a body that is read and searched, in KiB.
+/// Amount of the body that is read and searched, in KiB.
 const BODY_KIB: usize = 64;
 
-/// Longest head of an answer, in bytes; nginx and Apache send less than 8 KiB by default.
+/// Maximum size of the response headers, in bytes. By default, nginx and Apache send less than 8 KiB.
 const HEAD_MAX: usize = 64 * 1024;
 
-/// Requirements on an answer.
+/// Expectations for a response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Wanted<'a> {
-    /// The statuses; empty for any 2xx or 3xx.
+    /// Accepted status codes. If empty, any 2xx or 3xx status is accepted.
     pub status: &'a [RangeInclusive<u16>],
-    /// A header and one of its values.
+    /// A header name and a value that it must have.
     pub header: Option<&'a (String, String)>,
-    /// A text within the first [`BODY_KIB`] of the body.
+    /// Text that must occur within the first [`BODY_KIB`] KiB of the body.
     pub body: Option<&'a str>,
     /// The MD5 digest of the whole body.
     pub digest: Option<&'a str>,
 }
 
-/// The `Host` header: the name, else the address with a port that is not the scheme's own.
+/// Returns the value of the `Host` header. This is `name` if given, and otherwise the address, including the port
+/// unless it is the scheme's default.
 pub(crate) fn host(name: Option<&str>, to: SocketAddr, tls: bool) -> String {
     let usual = if tls { 443 } else { 80 };
     match (name, to) {
-        // RFC 9110, 7.2.
+        // IPv6 literals must be enclosed in brackets (RFC 9110, section 7.2).
         (Some(name), _) if name.parse::<Ipv6Addr>().is_ok() => format!("[{name}]"),
         (Some(name), _) => name.to_owned(),
         (None, to) if to.port() != usual => to.to_string(),
@@ -50,7 +51,7 @@ pub(crate) fn host(name: Option<&str>, to: SocketAddr, tls: bool) -> String {
     }
 }
 
-/// Requests a path and checks the answer. Returns the percentage with which its body begins, if any.
+/// Requests a path and validates the response. Returns the percentage at the start of the body, if any.
 pub(crate) async fn ask<S>(
     stream: S,
     path: &str,
@@ -69,7 +70,7 @@ where
         .map_err(|error| format!("cannot build the HTTP request: {error}"))?;
     let shaken = http1::Builder::new().max_buf_size(HEAD_MAX).handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = shaken.map_err(|error| text(&error))?;
-    // The task ends with this function, since a dropped `JoinSet` ends its tasks.
+    // Dropping a `JoinSet` aborts its tasks, so the connection task does not outlive this function.
     let mut tasks = JoinSet::new();
     tasks.spawn(connection);
     let answer =
@@ -106,7 +107,7 @@ fn judge_head(status: StatusCode, headers: &HeaderMap, wanted: Wanted<'_>) -> Re
     })
 }
 
-/// Beginning of a body, in which a text is looked for.
+/// Buffers the start of a body and searches it for the expected text.
 struct Beginning<'a> {
     wanted: Option<&'a [u8]>,
     seen: Vec<u8>,
@@ -120,7 +121,8 @@ impl<'a> Beginning<'a> {
 
     fn add(&mut self, data: &[u8]) {
         let room = BODY_KIB * 1024 - self.seen.len();
-        // The text may have begun in earlier data. Searching all of that again would be slow if data comes byte by byte.
+        // A match may start in earlier data, but searching the whole buffer again would be slow if data arrives byte by
+        // byte.
         let from = self.seen.len().saturating_sub(self.wanted.map_or(0, <[u8]>::len));
         self.seen.extend_from_slice(&data[..data.len().min(room)]);
         let has = |wanted: &[u8]| self.seen[from..].windows(wanted.len()).any(|part| part == wanted);
@@ -131,7 +133,7 @@ impl<'a> Beginning<'a> {
         self.seen.len() >= BODY_KIB * 1024
     }
 
-    /// Whether more data would change nothing.
+    /// Returns whether further data can no longer change the result.
     fn suffices(&self) -> bool {
         self.is_full() || self.wanted.is_some() && self.found
     }
@@ -146,7 +148,7 @@ impl<'a> Beginning<'a> {
     }
 }
 
-/// Reads the body to its end, or until the text is found, or [`BODY_KIB`] of it.
+/// Reads the body until it ends, the text is found, or [`BODY_KIB`] KiB have been read.
 async fn judge_body(answer: Response<Incoming>, wanted: Option<&str>) -> Result<Option<u8>, String> {
     let mut beginning = Beginning::new(wanted);
     let mut body = answer.into_body();
@@ -159,7 +161,7 @@ async fn judge_body(answer: Response<Incoming>, wanted: Option<&str>) -> Result<
     beginning.judge()
 }
 
-/// Reads the whole body, and compares its digest.
+/// Reads the whole body and verifies its digest.
 async fn judge_whole(
     answer: Response<Incoming>,
     wanted: Option<&str>,
@@ -202,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_host_is_the_name_or_the_address_as_urls_have_it() {
+    fn host_header_uses_url_syntax() {
         let host = |name, to: &str, tls| host(name, to.parse().unwrap(), tls);
         assert_eq!(host(Some("www.example"), "192.0.2.1:8080", false), "www.example");
         assert_eq!(host(Some("2001:db8::1"), "192.0.2.1:80", false), "[2001:db8::1]");

@@ -1,13 +1,14 @@
-//! Health checks of the services on this host: a client's request, sent to the shared addresses from the host itself.
+//! Health checks for the services on this host. A check sends a request to the VIPs from the host itself, as a client
+//! would.
 //!
-//! [`Trier::try_once`] tries one check once and says why it failed. [`Runner`] tries many of them on a schedule, on a
-//! thread of ordinary priority. What the results mean is decided elsewhere (`onemac_core::health`).
+//! [`Trier::try_once`] runs a check once and reports why it failed. [`Runner`] runs many checks on a schedule, on a
+//! thread with normal priority. The results are interpreted elsewhere (`onemac_core::health`).
 //!
-//! The server on the other side may be broken in any way. So each try ends at its timeout, reads a bounded number of
-//! bytes, and takes a bounded number of sockets or processes.
+//! The server being checked may be broken in any way, so each attempt has a timeout, reads a bounded number of bytes,
+//! and uses a bounded number of sockets or processes.
 //!
-//! Deliberately absent: name resolution (addresses and users come from the definition and `/etc/passwd`), a
-//! second runtime's worker threads, and `fork`, which would hold the whole process's memory locks.
+//! This crate deliberately avoids name resolution (addresses and users come from the configuration and `/etc/passwd`),
+//! worker threads for a second runtime, and `fork`, which would hold the memory locks of the whole process.
 
 mod bounded;
 mod clock;

@@ -1,15 +1,16 @@
-//! MD5 (RFC 1321), by which keepalived's users know the pages that their servers are to answer. It protects nothing.
+//! MD5 (RFC 1321), which keepalived users rely on to identify the page that a server should return. It is not used for
+//! security.
 
-/// Amounts by which the four steps of each round rotate.
+/// Rotation amounts for the four steps of each round.
 const ROTATIONS: [[u32; 4]; 4] = [[7, 12, 17, 22], [5, 9, 14, 20], [4, 11, 16, 23], [6, 10, 15, 21]];
 
-/// A digest of data that comes piece by piece.
+/// An incremental MD5 hasher.
 pub(crate) struct Md5 {
     state: [u32; 4],
     /// Data that does not fill a block yet.
     rest: Vec<u8>,
     length: u64,
-    /// The constants of the 64 steps: 2^32 times the sine of the step's number.
+    /// The constants for the 64 steps, each 2^32 times the absolute sine of the step number.
     sines: [u32; 64],
 }
 
@@ -71,9 +72,9 @@ impl Md5 {
 mod tests {
     use super::*;
 
-    /// RFC 1321, appendix A.5, in pieces of several sizes.
+    /// Checks the test vectors from RFC 1321, appendix A.5, with several chunk sizes.
     #[test]
-    fn the_digests_are_those_of_the_specification() {
+    fn matches_rfc_test_vectors() {
         let digits = "1234567890".repeat(8);
         for (text, digest) in [
             ("", "d41d8cd98f00b204e9800998ecf8427e"),

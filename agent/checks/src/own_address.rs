@@ -1,7 +1,7 @@
-//! Source address with which a datagram is answered as a client's is.
+//! Selects a source address from which a datagram gets the same response as a client's would.
 //!
-//! A server that listens on the wildcard address, and ignores the address that was asked, answers from one that the kernel
-//! chooses. A query to a shared address from that same address does not reveal that.
+//! A server that listens on the wildcard address and ignores the request's destination address replies from an address
+//! that the kernel chooses. A query sent to a VIP from that same VIP would not reveal this.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -11,11 +11,11 @@ use onemac_config::is_agents_device;
 
 /// Priority (`SO_PRIORITY`) of sockets whose packets for a VIP stay on this host, whichever host serves.
 pub const HERE: u32 = u32::from_be_bytes(*b"here");
-/// Group with the same effect, for commands. No distribution gives this number away.
+/// Group ID that has the same effect for commands. No distribution assigns this ID.
 pub const GROUP: u32 = 61_053;
 
-/// The address from which this host speaks to the clients of a shared address. `None` if that is the shared address itself, and
-/// where this host has none of that IP version.
+/// Returns the source address that this host uses to reach the clients of a VIP. Returns `None` if that is the VIP
+/// itself, or if the host has no address of that IP version.
 pub(crate) fn own_address(shared: IpAddr) -> Option<IpAddr> {
     if shared.is_loopback() {
         return None;
@@ -24,10 +24,11 @@ pub(crate) fn own_address(shared: IpAddr) -> Option<IpAddr> {
     address.filter(|address| *address != shared)
 }
 
-/// The source address of the default route. Nothing is sent: the kernel looks up the route when a socket is connected.
+/// Returns the source address of the default route. Nothing is sent, because connecting the socket is enough to make
+/// the kernel look up the route.
 fn towards_clients(shared: IpAddr) -> io::Result<IpAddr> {
     let (any, nobody): (IpAddr, IpAddr) = match shared {
-        // Addresses reserved for benchmarks, which no machine has (RFC 2544, RFC 5180).
+        // These addresses are reserved for benchmarking, so no machine has them (RFC 2544, RFC 5180).
         IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(198, 18, 0, 1).into()),
         IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 1).into()),
     };
@@ -36,7 +37,7 @@ fn towards_clients(shared: IpAddr) -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// The first address of that IP version on a device that is not onemac's.
+/// Returns the first address of the same IP version on an interface that onemac did not create.
 fn first(shared: IpAddr) -> Option<IpAddr> {
     let addresses = getifaddrs().ok()?.filter(|it| !is_agents_device(&it.interface_name)).filter_map(|it| {
         let address = it.address?;

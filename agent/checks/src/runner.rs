@@ -1,8 +1,8 @@
 //! Runs many checks on a schedule, on a separate thread.
 //!
-//! The agent's threads have real-time priority; this one has not, so that no server and no certificate can keep them from
-//! renewing the lease. A thread of ordinary priority may be stopped at any instant, also while it holds a lock. So the two
-//! sides share no lock: results go by a bounded queue that this side never waits for.
+//! Unlike the agent's threads, this one does not have real-time priority, so no server or certificate can delay lease
+//! renewal. A thread with normal priority can be preempted at any time, even while it holds a lock. The two sides
+//! therefore share no locks, and results are passed through a bounded queue on which this thread never blocks.
 
 use std::collections::HashMap;
 use std::io;
@@ -25,16 +25,17 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::trier::{Target, Trier};
 
-/// Sockets that all checks may have open at once. By default the agent may open 1,024 files, and has some dozens open
-/// itself.
+/// Maximum number of sockets that all checks may have open at once. By default the agent may open 1,024 files, and it
+/// needs a few dozen itself.
 const SOCKETS: usize = 256;
-/// Share of a command in [`SOCKETS`], so that 32 run at once.
+/// Number of [`SOCKETS`] permits that a command takes, so that 32 commands can run at once.
 const COMMAND: usize = SOCKETS / 32;
 
-/// Maximum number of results that wait for the agent; with fewer than a hundred checks, those of several seconds.
+/// Maximum number of results queued for the agent. With fewer than a hundred checks, this covers several seconds.
 const QUEUE: usize = 1024;
 
-/// Fraction of the interval by which a try may be early or late, so that hosts and services do not check in step.
+/// Fraction of the interval by which an attempt may be early or late, so that the checks of different hosts and
+/// services do not synchronise.
 const JITTER: f64 = 0.1;
 
 /// One service's check.
@@ -49,14 +50,14 @@ pub struct Job {
 }
 
 impl Job {
-    /// The check of a service as the definition has it; `None` without one. `base` is the directory of the definition's
-    /// file.
+    /// Creates the job for a service's configured check, or returns `None` if it has no check. `base` is the directory
+    /// that contains the config file.
     #[must_use]
     pub fn new(definition: &Definition, service: &Service, base: &Path) -> Option<Self> {
         let check = service.check.clone()?;
         let all = |vips: &[_]| if vips.is_empty() { definition.vips.clone() } else { vips.to_vec() };
         let protocols = match &service.protocols[..] {
-            // The service `default` takes all.
+            // The `default` service covers all protocols.
             [] => vec![Protocol::Tcp, Protocol::Udp],
             some => some.to_vec(),
         };
@@ -72,20 +73,20 @@ impl Job {
     }
 }
 
-/// The result of one try.
+/// The result of one check attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
     /// The service's name.
     pub service: String,
-    /// `Err` holds one short sentence that says why the try failed.
+    /// On failure, a short message that explains why the attempt failed.
     pub result: Result<(), String>,
-    /// When the try ended.
+    /// When the attempt finished.
     pub at: Time,
-    /// As [`Trier::percentage`].
+    /// See [`Trier::percentage`].
     pub percentage: Option<u8>,
 }
 
-/// The thread that checks. It stops when this is dropped.
+/// Handle to the thread that runs the checks. The thread stops when this is dropped.
 #[derive(Debug)]
 pub struct Runner {
     jobs: UnboundedSender<Vec<Job>>,
@@ -93,14 +94,14 @@ pub struct Runner {
 }
 
 impl Runner {
-    /// Starts to check these services.
+    /// Starts checking these services.
     ///
-    /// `seed` spreads the tries; each host should have another. `clock` tells the time of results. Receive the results in
-    /// the future that the runtime's `block_on` drives itself, so that waking it takes no lock of the runtime's. The
-    /// receiver ends when the thread does.
+    /// `seed` randomises the schedule and should be different on each host. `clock` provides the timestamps for the
+    /// results. Receive the results in the future that the runtime's `block_on` drives directly, so that waking it does
+    /// not take any of the runtime's locks. The channel closes when the thread exits.
     ///
     /// # Errors
-    /// When the thread or its runtime cannot be had.
+    /// Returns an error if the thread or its runtime cannot be created.
     pub fn start(jobs: Vec<Job>, seed: u64, clock: fn() -> Time) -> io::Result<(Runner, Receiver<Outcome>)> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let (orders, ordered) = unbounded_channel();
@@ -120,10 +121,10 @@ impl Runner {
         Ok((runner, receiver))
     }
 
-    /// Replaces the jobs. Unchanged jobs keep their schedule; a result of a former job of the same service may still
-    /// come.
+    /// Replaces the jobs. Unchanged jobs keep their schedule. A result from a service's previous job may still arrive
+    /// afterwards.
     pub fn replace(&self, jobs: Vec<Job>) {
-        // Sending fails if the thread has ended; the receiver of results reports that.
+        // Sending only fails if the thread has exited, which the receiver of the results detects.
         let _ = self.jobs.send(jobs);
     }
 
@@ -145,7 +146,7 @@ struct Everyone {
 
 impl Everyone {
     async fn serve(self, mut orders: UnboundedReceiver<Vec<Job>>, mut random: Rng) {
-        // A set of one task ends it when it is dropped.
+        // Each task has its own `JoinSet`, which aborts the task when it is dropped.
         let mut running: HashMap<String, (Job, JoinSet<()>)> = HashMap::new();
         while let Some(jobs) = orders.recv().await {
             running.retain(|_, (job, _)| jobs.contains(job));
@@ -166,15 +167,16 @@ impl Everyone {
             0 => COMMAND,
             sockets => sockets.min(SOCKETS),
         };
-        // The first try is made at once, since a service is not served before it; the second is delayed at random, to spread the
-        // services.
+        // The first attempt runs immediately, because the service is not served until then. The second is delayed
+        // randomly to spread out the services' checks.
         let mut due = Instant::now();
         let mut wait = interval.mul_f64(random.f64());
         loop {
             sleep_until(due).await;
             due = Instant::now() + wait;
             wait = gap(interval, &mut random);
-            // Waiting for sockets does not count as time of the try: broken servers of other services take none of it.
+            // Waiting for sockets does not count towards the timeout, so other services' broken servers cannot use it
+            // up.
             let Ok(held) = self.sockets.acquire_many(u32::try_from(places).unwrap_or(u32::MAX)).await else {
                 return;
             };
@@ -191,15 +193,15 @@ impl Everyone {
     }
 }
 
-/// Time from one try to the next.
+/// Returns the delay between two attempts, including jitter.
 fn gap(interval: Duration, random: &mut Rng) -> Duration {
     interval.mul_f64(1.0 - JITTER + 2.0 * JITTER * random.f64())
 }
 
-/// Gives up the real-time priority that this thread has inherited.
+/// Drops the real-time priority that this thread has inherited.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Returns an error if the kernel rejects the change.
 pub fn take_ordinary_priority() -> io::Result<()> {
     let parameters = libc::sched_param { sched_priority: 0 };
     // SAFETY: the parameters are initialised and live through the call, which keeps no pointer to them.
@@ -214,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tries_are_an_interval_apart_on_average_and_never_far_from_it() {
+    fn jitter_is_bounded_and_unbiased() {
         let (mut random, mut sum) = (Rng::with_seed(1), Duration::ZERO);
         let gaps: Vec<_> = (0..10_000).map(|_| gap(Duration::from_secs(1), &mut random)).collect();
         for gap in &gaps {
@@ -228,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_with_different_seeds_do_not_check_in_step() {
+    fn different_seeds_produce_different_schedules() {
         let times = |seed| -> Vec<Duration> {
             let mut random = Rng::with_seed(seed);
             (0..10).map(|_| gap(Duration::from_secs(1), &mut random)).collect()
@@ -238,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_has_the_addresses_port_and_protocols_of_its_service() {
+    fn job_inherits_target_from_service() {
         let text = "cluster: a\nsecret_file: s\nvips: [192.0.2.53, 192.0.2.54]\n\
             hosts: [{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }]\n\
             services:\n\

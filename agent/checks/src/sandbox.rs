@@ -18,7 +18,7 @@ pub(crate) struct Sandbox<'a> {
 }
 
 impl<'a> Sandbox<'a> {
-    /// Looks up the restrictions for a command of this user; `None` is root.
+    /// Detects the restrictions for a command that runs as `user`, where `None` means root.
     pub(crate) fn detect(user: Option<&'a str>) -> Self {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
         Sandbox {
@@ -28,7 +28,7 @@ impl<'a> Sandbox<'a> {
         }
     }
 
-    /// The likely cause and fix of a failure with this output, if the restrictions explain it.
+    /// Returns the likely cause and fix for a failure with this output, if the restrictions explain it.
     pub(crate) fn hint(self, command: &[String], output: &str) -> Option<String> {
         let output = output.to_ascii_lowercase();
         let says = |phrases: &[&str]| phrases.iter().any(|phrase| output.contains(phrase));
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_privileges_name_the_fix() {
+    fn suggests_fix_for_missing_privileges() {
         let refused = "haproxy(7): Operation not permitted haproxy: no process found";
         assert!(hint(UNIT, "killall -0 haproxy", refused).contains("`user: root`"));
         assert!(hint(UNIT, "killall -q -0 haproxy", "").contains("`user: root`"));
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn hidden_files_and_processes_name_the_fix() {
+    fn suggests_fix_for_hidden_files_and_processes() {
         let missing = "setpriv: failed to execute /root/check.sh: No such file or directory";
         assert!(hint(UNIT, "/root/check.sh", missing).contains("hides /home"));
         assert_eq!(hint(Sandbox { is_unit: false, ..UNIT }, "/root/check.sh", missing), "");
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn topmost_proc_mount_decides() {
+    fn uses_topmost_proc_mount() {
         let (open, hidden) = ("proc /proc proc rw 0 0\n", "proc /proc proc rw,hidepid=invisible 0 0\n");
         assert!(hides_processes(&[open, hidden].concat()));
         assert!(!hides_processes(&[hidden, open].concat()));

@@ -1,4 +1,4 @@
-//! A mail server's greeting and its answer to EHLO (RFC 5321, 3.1 and 3.2).
+//! Checks a mail server's greeting and its reply to EHLO (RFC 5321, sections 3.1 and 3.2).
 
 use std::io;
 use std::time::Duration;
@@ -10,16 +10,16 @@ use crate::bounded::Bounded;
 use crate::clock::Clock;
 use crate::failure::{io_text, shown};
 
-/// Longest line of a reply, in bytes; RFC 5321, 4.5.3.1.5 allows 512.
+/// Maximum length of a reply line, in bytes. RFC 5321, section 4.5.3.1.5, allows 512.
 const LINE_MAX: u64 = 1024;
-/// Maximum number of lines in a reply; a server lists about a dozen extensions.
+/// Maximum number of lines in a reply. A typical server lists about a dozen extensions.
 const LINES_MAX: usize = 100;
-/// Time limit for the answer to QUIT. A success does not wait for it.
+/// Timeout for the reply to QUIT. A successful check does not wait for it.
 const GOODBYE: Duration = Duration::from_secs(1);
 
 type Stream = BufReader<Bounded>;
 
-/// Expects 220, says EHLO, expects 250, says QUIT.
+/// Expects a 220 greeting, sends EHLO, expects a 250 reply, and sends QUIT.
 pub(crate) async fn greet(stream: Bounded, host: Option<&str>, clock: Clock) -> Result<(), String> {
     let mut stream = BufReader::new(stream);
     expect(&mut stream, "220", "no greeting", clock).await?;
@@ -27,7 +27,7 @@ pub(crate) async fn greet(stream: Bounded, host: Option<&str>, clock: Clock) -> 
     let name = host.map_or_else(|| own.nodename().to_string_lossy(), Into::into);
     say(&mut stream, &format!("EHLO {name}"), clock).await?;
     expect(&mut stream, "250", "no reply to EHLO", clock).await?;
-    // Without a QUIT, or if we did not read the answer, the server would complain in its log.
+    // The server would log a warning if we did not send QUIT and read its reply.
     tokio::spawn(timeout(GOODBYE, async move {
         stream.write_all(b"QUIT\r\n").await?;
         reply(&mut stream).await
@@ -49,7 +49,7 @@ async fn expect(stream: &mut Stream, code: &str, missing: &str, clock: Clock) ->
     Err(format!("replied “{}” instead of {code}", shown(&last)))
 }
 
-/// The last line of a reply: the one without a hyphen after the code.
+/// Reads a reply and returns its last line, which is the one without a hyphen after the code.
 async fn reply(stream: &mut Stream) -> io::Result<Vec<u8>> {
     for _ in 0..LINES_MAX {
         let mut line = Vec::new();
@@ -57,7 +57,7 @@ async fn reply(stream: &mut Stream) -> io::Result<Vec<u8>> {
         match (line.last(), line.get(3)) {
             (None, _) => return Err(io::ErrorKind::UnexpectedEof.into()),
             (Some(b'\n'), Some(b'-')) => {}
-            // Includes a line that is too long, or ends with the connection: its code still counts.
+            // This includes a line that is too long or is cut off by the connection closing. Its code is still used.
             _ => return Ok(line),
         }
     }

@@ -1,5 +1,7 @@
-//! Frames that no socket would send. Either whole packets, whose lengths and checksums are right, or one layer around a given
-//! payload, so that a test can spoil any of them.
+//! Builders for frames that an ordinary socket cannot send.
+//!
+//! Some functions build complete packets with correct lengths and checksums. Others wrap a single layer around a given
+//! payload, so that a test can corrupt any layer.
 
 #![allow(missing_docs)] // Constants under the standards' own names.
 
@@ -30,33 +32,34 @@ pub const UDP: u8 = IpNumber::UDP.0;
 pub const SYN: u8 = 0x02;
 pub const ACK: u8 = 0x10;
 
-/// Hop limit that a neighbour solicitation must have (RFC 4861, 4.3), and enough for all other packets.
+/// The hop limit required for a neighbour solicitation (RFC 4861, section 4.3), which is also sufficient for all other
+/// packets.
 const HOPS: u8 = 255;
 
-/// A MAC address from its text form.
+/// Parses a MAC address.
 ///
 /// # Panics
-/// When the text is no MAC address; addresses in tests are literals.
+/// Panics if the text is not a valid MAC address. Tests only pass literals.
 #[must_use]
 pub fn mac(text: &str) -> Mac {
     let bytes: Vec<u8> = text.split(':').filter_map(|byte| u8::from_str_radix(byte, 16).ok()).collect();
     bytes.try_into().unwrap_or_else(|_| panic!("{text} is no MAC address"))
 }
 
-/// A frame.
+/// Builds an Ethernet frame.
 #[must_use]
 pub fn ethernet(to: Mac, from: Mac, kind: u16, payload: &[u8]) -> Vec<u8> {
     let header = Ethernet2Header { source: from, destination: to, ether_type: EtherType(kind) };
     [&header.to_bytes()[..], payload].concat()
 }
 
-/// A frame with an IP packet, of either version.
+/// Builds an Ethernet frame that contains an IPv4 or IPv6 packet.
 #[must_use]
 pub fn ethernet_ip(to: Mac, from: Mac, packet: &[u8]) -> Vec<u8> {
     ethernet(to, from, if packet[0] >> 4 == 4 { ETH_IP } else { ETH_IP6 }, packet)
 }
 
-/// An IPv4 packet; `fragment` is the field of flags and offset.
+/// Builds an IPv4 packet. `fragment` is the header field that holds the flags and fragment offset.
 #[must_use]
 pub fn ip4(from: Ipv4Addr, to: Ipv4Addr, protocol: u8, fragment: u16, payload: &[u8]) -> Vec<u8> {
     let mut header = Ipv4Header {
@@ -75,7 +78,7 @@ pub fn ip4(from: Ipv4Addr, to: Ipv4Addr, protocol: u8, fragment: u16, payload: &
     [&header.to_bytes()[..], payload].concat()
 }
 
-/// An IPv6 packet.
+/// Builds an IPv6 packet.
 #[must_use]
 pub fn ip6(from: Ipv6Addr, to: Ipv6Addr, next: u8, payload: &[u8]) -> Vec<u8> {
     let header = Ipv6Header {
@@ -89,20 +92,23 @@ pub fn ip6(from: Ipv6Addr, to: Ipv6Addr, next: u8, payload: &[u8]) -> Vec<u8> {
     [&header.to_bytes()[..], payload].concat()
 }
 
-/// An ICMP or ICMPv6 message without a checksum: type, code, checksum, four bytes more, body.
+/// Builds an ICMP or ICMPv6 message with a zero checksum. It consists of the type, code, checksum, four more header
+/// bytes and the body.
 #[must_use]
 pub fn icmp(kind: u8, body: &[u8]) -> Vec<u8> {
     [&[kind, 0, 0, 0, 0, 0, 0, 0], body].concat()
 }
 
-/// A UDP datagram. Its checksum is a constant, as if a network card were to fill it in, which is usual between virtual machines.
+/// Builds a UDP datagram with a constant checksum, as if it were left to NIC offload, which is common between virtual
+/// machines.
 #[must_use]
 pub fn udp(from_port: u16, to_port: u16, payload: &[u8]) -> Vec<u8> {
     let [from, to, len] = [from_port, to_port, (8 + payload.len()) as u16].map(u16::to_be_bytes);
     [&from[..], &to, &len, &[0x12, 0x34], payload].concat()
 }
 
-/// An ARP message: 1 asks for `target`, 2 tells the sender's address. Padded to the smallest frame.
+/// Builds an ARP message, padded to the minimum frame size. Operation 1 is a request for `target`, and 2 is a reply
+/// with the sender's address.
 #[must_use]
 pub fn arp(operation: u8, sender: (Mac, Ipv4Addr), target: Ipv4Addr) -> Vec<u8> {
     let (hardware, protocol) = (ArpHardwareId::ETHERNET, EtherType::IPV4);
@@ -112,20 +118,21 @@ pub fn arp(operation: u8, sender: (Mac, Ipv4Addr), target: Ipv4Addr) -> Vec<u8> 
     message.map(|message| [&message.to_bytes()[..], &[0; 18]].concat()).unwrap_or_default()
 }
 
-/// A neighbour solicitation (135) or advertisement (136), without a checksum, with an option that tells a link-layer
-/// address: the sender's (1) or the target's (2).
+/// Builds a neighbour solicitation (135) or advertisement (136) with a zero checksum and a source (1) or target (2)
+/// link-layer address option.
 #[must_use]
 pub fn neighbour(kind: u8, target: Ipv6Addr, option: u8, mac: Mac) -> Vec<u8> {
     icmp(kind, &[&target.octets()[..], &[option, 1], &mac].concat())
 }
 
-/// A broadcast "who has `target`" by `asker`.
+/// Builds a broadcast ARP request for `target` from `asker`.
 #[must_use]
 pub fn arp_request(source: Mac, asker: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
     ethernet(BROADCAST, source, ETH_ARP, &arp(1, (source, asker), target))
 }
 
-/// A neighbour solicitation for `target` by `asker`, to the solicited-node group (RFC 4861, 4.3).
+/// Builds a neighbour solicitation for `target` from `asker`, addressed to the solicited-node group (RFC 4861, section
+/// 4.3).
 #[must_use]
 pub fn neighbour_solicitation(source: Mac, asker: Ipv6Addr, target: Ipv6Addr) -> Vec<u8> {
     let [.., a, b, c] = target.octets();
@@ -134,14 +141,14 @@ pub fn neighbour_solicitation(source: Mac, asker: Ipv6Addr, target: Ipv6Addr) ->
     ethernet_ip([0x33, 0x33, 0xff, a, b, c], source, &packet)
 }
 
-/// A packet with a UDP datagram.
+/// Builds an IP packet that contains a UDP datagram.
 #[must_use]
 pub fn udp_packet(from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Vec<u8> {
     let packet = ip(from.ip(), to.ip()).udp(from.port(), to.port());
     written(|out| packet.write(out, payload))
 }
 
-/// A packet with a TCP segment of these flags.
+/// Builds an IP packet that contains a TCP segment with the given flags.
 #[must_use]
 pub fn tcp_packet(from: SocketAddr, to: SocketAddr, flags: u8, payload: &[u8]) -> Vec<u8> {
     let header = TcpHeader {
@@ -154,7 +161,7 @@ pub fn tcp_packet(from: SocketAddr, to: SocketAddr, flags: u8, payload: &[u8]) -
     written(|out| packet.write(out, payload))
 }
 
-/// A packet with an ICMP or ICMPv6 message.
+/// Builds an IP packet that contains an ICMP or ICMPv6 message.
 #[must_use]
 pub fn icmp_packet(from: IpAddr, to: IpAddr, kind: u8, body: &[u8]) -> Vec<u8> {
     match from {
@@ -163,7 +170,7 @@ pub fn icmp_packet(from: IpAddr, to: IpAddr, kind: u8, body: &[u8]) -> Vec<u8> {
     }
 }
 
-/// The checksum of RFC 1071.
+/// Computes the Internet checksum (RFC 1071).
 #[must_use]
 pub fn checksum(bytes: &[u8]) -> u16 {
     Sum16BitWords::new().add_slice(bytes).ones_complement().to_be()
@@ -177,7 +184,8 @@ fn ip(from: IpAddr, to: IpAddr) -> PacketBuilderStep<IpHeaders> {
     }
 }
 
-/// Writes a packet to memory. This fails if the payload is too long for the length fields: not in tests.
+/// Writes a packet to a buffer. This only fails if the payload is too long for the length fields, which does not happen
+/// in tests.
 fn written<E: std::fmt::Debug>(write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Vec<u8> {
     let mut out = Vec::new();
     write(&mut out).unwrap_or_else(|error| panic!("{error:?}"));
@@ -188,9 +196,9 @@ fn written<E: std::fmt::Debug>(write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>
 mod tests {
     use super::*;
 
-    /// The checksum of the example in RFC 1071, 3; and the sum over a packet with a right checksum is zero.
+    /// Checks the example from RFC 1071, section 3, and that packets with a correct checksum sum to zero.
     #[test]
-    fn checksums_are_right() {
+    fn checksums_are_correct() {
         assert_eq!(checksum(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]), !0xddf2);
         for (from, to, header) in [("10.0.0.1", "192.0.2.53", 20), ("2001:db9::1", "2001:db8::53", 40)] {
             let [from, to] = [from, to].map(|address| address.parse::<IpAddr>().unwrap());
@@ -204,7 +212,7 @@ mod tests {
                 let (ip, segment) = packet.split_at(header);
                 let addresses = &ip[if from.is_ipv4() { 12 } else { 8 }..];
                 let pseudo = [addresses, &[0, protocol, 0, segment.len() as u8]].concat();
-                // ICMPv4 sums the message alone.
+                // The ICMPv4 checksum has no pseudo-header.
                 let pseudo = if protocol == ICMP { Vec::new() } else { pseudo };
                 assert_eq!(checksum(&[&pseudo, segment].concat()), 0, "{from} {protocol}");
                 if from.is_ipv4() {
@@ -215,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn one_layer_around_another_is_the_whole_packet() {
+    fn layered_builders_match_packet_builder() {
         let (from, to) = (Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(192, 0, 2, 53));
         let whole = udp_packet((from, 5000).into(), (to, 53).into(), b"x");
         let mut built = ip4(from, to, UDP, 0x4000, &udp(5000, 53, b"x"));
@@ -227,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_solicitation_goes_to_the_right_group() {
+    fn solicitation_uses_solicited_node_group() {
         let (asker, target) = ("2001:db8:0:1::200".parse().unwrap(), "2001:db8:0:1::53".parse().unwrap());
         let frame = neighbour_solicitation(mac("02:00:00:00:00:c8"), asker, target);
         assert_eq!(frame[..12], [0x33, 0x33, 0xff, 0, 0, 0x53, 2, 0, 0, 0, 0, 0xc8]);

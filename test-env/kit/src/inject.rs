@@ -1,4 +1,4 @@
-//! Sends raw frames on a device.
+//! Injection of raw frames on a network interface.
 
 use std::mem::size_of;
 
@@ -8,34 +8,34 @@ use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
 use crate::Netns;
 
-/// Sends raw frames on a device.
+/// Sends raw frames on a network interface.
 #[derive(Debug)]
 pub struct Injector {
     socket: Socket,
 }
 
 impl Injector {
-    /// Opens a device of a namespace for sending.
+    /// Opens an interface in the given namespace for sending.
     ///
     /// # Errors
-    /// When there is no such device or the caller is not root.
+    /// Returns an error if the interface does not exist or the caller is not root.
     pub fn open(netns: &Netns, device: &str) -> Result<Self> {
         netns.within(|| Self::open_here(device))
     }
 
-    /// As [`Self::open`], in the namespace of the calling thread.
+    /// Like [`Self::open`], but in the calling thread's namespace.
     ///
     /// # Errors
-    /// As [`Self::open`].
+    /// See [`Self::open`].
     pub fn open_here(device: &str) -> Result<Self> {
-        // Protocol 0: this socket receives nothing.
+        // With protocol 0, the socket receives nothing.
         Ok(Self { socket: packet_socket(device, 0)? })
     }
 
-    /// Sends one frame, given from the destination MAC address on.
+    /// Sends one frame, which must start with the destination MAC address.
     ///
     /// # Errors
-    /// When the device is down, the frame too long for it, or a rule at egress drops it (ENOBUFS).
+    /// Returns an error if the interface is down, the frame is too long for it, or an egress rule drops it (ENOBUFS).
     pub fn send(&self, frame: &[u8]) -> Result<()> {
         let sent = self
             .socket
@@ -46,16 +46,17 @@ impl Injector {
     }
 }
 
-/// A packet socket (packet(7)) on a device of the calling thread's namespace, for frames of an ethertype; 0 receives none.
+/// Opens a packet socket (see packet(7)) on an interface in the calling thread's namespace. It receives frames with the
+/// given ethertype, or none if that is 0.
 ///
 /// # Errors
-/// When there is no such device or the caller is not root.
+/// Returns an error if the interface does not exist or the caller is not root.
 pub fn packet_socket(device: &str, ethertype: libc::c_int) -> Result<Socket> {
     let index = nix::net::if_::if_nametoindex(device).with_context(|| format!("no device {device}"))?;
     let protocol = u16::try_from(ethertype)?.to_be();
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(i32::from(protocol))))
         .context("could not open a packet socket")?;
-    // SAFETY: the closure fills the whole part of the zeroed storage that it declares as its length.
+    // SAFETY: the storage is zeroed, and the closure initialises exactly as many bytes as it reports in `length`.
     let ((), address) = unsafe {
         SockAddr::try_init(|storage, length| {
             let link = libc::sockaddr_ll {

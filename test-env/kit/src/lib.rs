@@ -1,8 +1,9 @@
-//! Shared by the tests and benches of all crates: [`frames`] and a way to send them ([`Injector`]), network namespaces
-//! ([`Netns`]), other programs ([`command`]), random numbers that a seed repeats ([`Dice`]), damaged input ([`damage`]), and the
-//! progress of long work ([`progress`]).
+//! Utilities shared by the tests and benchmarks of all crates: building [`frames`] and sending them ([`Injector`]),
+//! network namespaces ([`Netns`]), running external programs ([`command`]), seeded random numbers ([`Dice`]), fuzzing
+//! ([`damage`]) and progress reporting ([`progress`]).
 //!
-//! This crate knows nothing of the project. A whole lab with hosts, router and clients is `onemac-test-env`.
+//! This crate is independent of the rest of the project. For a complete lab with hosts, a router and clients, see
+//! `onemac-test-env`.
 
 pub mod command;
 pub mod damage;

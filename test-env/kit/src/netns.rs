@@ -1,4 +1,4 @@
-//! A network namespace: made, entered, configured.
+//! Creates, enters and configures network namespaces.
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
@@ -14,15 +14,17 @@ use nix::sched::{CloneFlags, setns, unshare};
 #[derive(Clone, Debug)]
 pub struct Netns {
     path: PathBuf,
-    /// Keeps a namespace without a name alive.
+    /// Keeps an anonymous namespace alive.
     _held: Option<Arc<File>>,
 }
 
 impl Netns {
-    /// A new namespace without a name. It goes with this value and the last process and socket in it.
+    /// Creates an anonymous namespace. It is destroyed once this value and the last process and socket in it no longer
+    /// exist.
     ///
     /// # Errors
-    /// Without root: tests that need a namespace fail then, because a skipped test would look like success.
+    /// Returns an error if the caller is not root. Tests that need a namespace should then fail, because a skipped test
+    /// would look like a pass.
     pub fn new() -> Result<Self> {
         let made = thread::spawn(|| -> Result<File> {
             unshare(CloneFlags::CLONE_NEWNET).context("cannot make a network namespace: run this as root")?;
@@ -33,33 +35,34 @@ impl Netns {
         Ok(Self { path, _held: Some(Arc::new(held)) })
     }
 
-    /// A namespace that `ip netns` made, or is going to make. It is not removed on drop.
+    /// Refers to a namespace that `ip netns` has created or will create. It is not removed on drop.
     #[must_use]
     pub fn named(name: &str) -> Self {
         Self { path: Path::new("/run/netns").join(name), _held: None }
     }
 
-    /// Path for `ip link … netns PATH`, valid while this process and this value live.
+    /// Returns a path for `ip link … netns PATH`, which is valid as long as this process and this value exist.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Moves the calling thread into this namespace, for good. Sockets that it opens from now on live there and stay
-    /// there, whichever thread uses them; so do programs and threads that it starts.
+    /// Permanently moves the calling thread into this namespace. Sockets that it opens from now on belong to the
+    /// namespace, whichever thread uses them, as do any processes and threads that it starts.
     ///
     /// # Errors
-    /// When the namespace is gone or the caller is not root.
+    /// Returns an error if the namespace no longer exists or the caller is not root.
     pub fn enter(&self) -> Result<()> {
         let path = self.path.display();
         let file = File::open(&self.path).with_context(|| format!("no namespace at {path}"))?;
         setns(file, CloneFlags::CLONE_NEWNET).with_context(|| format!("could not enter namespace {path}"))
     }
 
-    /// Runs a closure on a thread of its own inside this namespace and returns what it returned, or panics as it did.
+    /// Runs a closure on a new thread inside this namespace and returns its result. A panic in the closure is
+    /// propagated.
     ///
     /// # Errors
-    /// When the namespace cannot be entered, or the closure fails.
+    /// Returns an error if the namespace cannot be entered or the closure fails.
     pub fn within<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         thread::scope(|scope| {
             let thread = scope.spawn(|| {
@@ -70,20 +73,20 @@ impl Netns {
         })
     }
 
-    /// Writes sysctls of this namespace, named with dots as for `sysctl -w`.
+    /// Sets sysctls in this namespace, using dotted names as for `sysctl -w`.
     ///
     /// # Errors
-    /// At the first setting that the kernel does not know or does not take.
+    /// Returns an error at the first setting that the kernel does not know or rejects.
     pub fn sysctl(&self, settings: &[(&str, &str)]) -> Result<()> {
         // /proc/sys/net shows the namespace of the thread that opens it.
         self.within(|| settings.iter().try_for_each(|(name, value)| sysctl(name, value)))
     }
 }
 
-/// Writes a sysctl of the calling thread's namespace, named with dots.
+/// Sets a sysctl in the calling thread's namespace, using its dotted name.
 ///
 /// # Errors
-/// When the kernel does not know it or does not take the value.
+/// Returns an error if the kernel does not know the setting or rejects the value.
 pub fn sysctl(name: &str, value: &str) -> Result<()> {
     let path = format!("/proc/sys/{}", name.replace('.', "/"));
     fs::write(&path, value).with_context(|| format!("could not write {value} to {path}"))

@@ -1,7 +1,7 @@
-//! Progress of long work: one line at the end of the terminal.
+//! Shows the progress of long-running work in a status line at the bottom of the terminal.
 //!
-//! The line appears after [`show`], and only where standard error is a terminal. So shared code may always report: tests do not
-//! call [`show`].
+//! The line only appears after [`show`] has been called, and only if standard error is a terminal. Tests do not call
+//! [`show`], so shared code can always report progress.
 
 use std::borrow::Cow;
 use std::io::{ErrorKind, Write};
@@ -15,12 +15,12 @@ static LINE: OnceLock<ProgressBar> = OnceLock::new();
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Removes the line on drop.
+/// Guard that removes the status line on drop.
 #[derive(Debug)]
 #[must_use]
 pub struct Shown(());
 
-/// Shows the line from now on.
+/// Starts showing the status line.
 pub fn show() -> Shown {
     let line = LINE.get_or_init(ProgressBar::new_spinner);
     if let Ok(style) = ProgressStyle::with_template("{elapsed_precise}  {prefix}{wide_msg}") {
@@ -40,21 +40,21 @@ impl Drop for Shown {
     }
 }
 
-/// Sets the text of the line: the present step.
+/// Sets the status line's text to describe the current step.
 pub fn tell(what: impl Into<Cow<'static, str>>) {
     if let Some(line) = LINE.get() {
         line.set_message(what);
     }
 }
 
-/// Sets the part of the work to which all following steps belong: `power cut 3 of 10`.
+/// Sets a prefix that identifies the current stage of the work, such as `power cut 3 of 10`.
 pub fn part(what: &str, number: usize, of: usize) {
     if let Some(line) = LINE.get() {
         line.set_prefix(format!("{what} {number} of {of}: "));
     }
 }
 
-/// Sleeps, and shows how much of the time is over.
+/// Sleeps while showing how much of the time has elapsed.
 pub fn pass(what: &str, span: Duration) {
     let began = Instant::now();
     while let Some(left) = span.checked_sub(began.elapsed()).filter(|left| !left.is_zero()) {
@@ -63,10 +63,10 @@ pub fn pass(what: &str, span: Duration) {
     }
 }
 
-/// Prints a line of the results, unless the reader has gone, as `head` does.
+/// Prints a line of results. A closed pipe, as caused by `head`, is ignored.
 ///
 /// # Panics
-/// When the output fails for another reason, as `println!` does.
+/// Panics if writing fails for any other reason, like `println!`.
 pub fn print(result: &str) {
     let print = || match writeln!(std::io::stdout(), "{result}") {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => panic!("cannot print the results: {error}"),
@@ -78,7 +78,7 @@ pub fn print(result: &str) {
     }
 }
 
-/// `println!`, above the line of [`progress`](crate::progress).
+/// Like `println!`, but prints above the [`progress`](crate::progress) status line.
 #[macro_export]
 macro_rules! say {
     ($($result:tt)*) => { $crate::progress::print(&format!($($result)*)) };

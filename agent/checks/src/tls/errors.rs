@@ -23,7 +23,7 @@ const UNRECOGNIZED_NAME: i32 = 112;
 const CERTIFICATE_REQUIRED: i32 = 116;
 const NO_APPLICATION_PROTOCOL: i32 = 120;
 
-/// Explains why the server's certificate was rejected; `None` if it was not.
+/// Explains why the server's certificate was rejected, or returns `None` if it was not.
 pub(super) fn certificate(ssl: &SslRef, name: &str) -> Option<String> {
     let result = ssl.verify_result();
     let leaf = ssl.peer_cert_chain().and_then(|chain| chain.get(0));
@@ -103,7 +103,7 @@ pub(super) fn protocol(error: &ssl::Error, has_client_cert: bool) -> String {
     }
 }
 
-/// The fatal alert that the server sent, if that is the cause of the error.
+/// Returns the fatal alert that the server sent, if that is the cause of the error.
 pub(super) fn alert(error: &ssl::Error) -> Option<i32> {
     let mut codes = error.ssl_error()?.errors().iter().map(|error| error.reason_code() - ALERT_OFFSET);
     codes.find(|alert| (0..=255).contains(alert))
@@ -114,12 +114,12 @@ pub(super) fn library(stack: &ErrorStack) -> String {
     format!("cannot set up TLS: {}", reason(stack))
 }
 
-/// The root cause, without OpenSSL's error codes and source locations.
+/// Returns the root cause, without OpenSSL's error codes and source locations.
 pub(super) fn reason(stack: &ErrorStack) -> String {
     stack.errors().iter().find_map(|error| error.reason()).unwrap_or("unknown error").to_owned()
 }
 
-/// The subject alternative names, or else the common name.
+/// Returns the subject alternative names, or the common name if there are none.
 fn names(certificate: &X509Ref) -> Vec<String> {
     let text = |name: &GeneralNameRef| {
         let v4 = name.ipaddress().and_then(|bytes| <[u8; 4]>::try_from(bytes).ok()).map(IpAddr::from);
@@ -135,7 +135,7 @@ fn names(certificate: &X509Ref) -> Vec<String> {
     }
 }
 
-/// Whole days since the certificate expired; `None` if it has not.
+/// Returns the number of whole days since the certificate expired, or `None` if it has not.
 fn days_since_expiry(certificate: &X509Ref) -> Option<i32> {
     let now = Asn1Time::days_from_now(0).ok()?;
     let since = certificate.not_after().diff(&now).ok()?;

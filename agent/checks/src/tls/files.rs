@@ -12,10 +12,10 @@ use openssl::x509::X509;
 use super::errors::reason;
 use crate::failure::io_text;
 
-/// Size limit of a PEM file. Debian's whole CA bundle has 220 KiB.
+/// Size limit for a PEM file. For comparison, Debian's entire CA bundle is 220 KiB.
 const FILE_MAX_KIB: u64 = 1024;
 
-/// Reads the certificates of a PEM file; there is at least one.
+/// Reads the certificates from a PEM file, which must contain at least one.
 pub(super) fn certificates(file: &Path) -> Result<Vec<X509>, String> {
     let fail = |why: String| format!("cannot read the certificates in {}: {why}", file.display());
     let found = X509::stack_from_pem(&read(file).map_err(fail)?).map_err(|error| fail(reason(&error)))?;
