@@ -1,4 +1,4 @@
-//! The definition in the terms of the core: services, the connections that are followed, timing.
+//! Converts the config into the core's types: services, connection tracking and timing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,10 +12,11 @@ use onemac_core::service::{Mode, Service};
 use onemac_core::time::Timing;
 use onemac_core::view::{Cluster, DefinitionId, Member};
 
-/// Name of the service of a definition without `services`.
+/// Name of the service that is used when a config has no `services`.
 pub const DEFAULT_SERVICE: &str = "default";
 
-/// Returns the host with this name; or the only one whose name differs by a domain alone.
+/// Looks up a host by name. If there is no exact match, returns the only host whose name differs just by a domain
+/// suffix.
 pub fn host_named<'a>(definition: &'a Definition, name: &str) -> Option<&'a Host> {
     let (first, domain) = name.split_once('.').unzip();
     let is_it = |host: &&Host| match domain {
@@ -26,13 +27,13 @@ pub fn host_named<'a>(definition: &'a Definition, name: &str) -> Option<&'a Host
     definition.host(name).or_else(|| alike.next().filter(|_| alike.next().is_none()))
 }
 
-/// Says that the definition has no host of this description, and which ones it has.
+/// Returns an error message stating that the config has no such host, and listing the hosts that it has.
 pub fn no_host(definition: &Definition, such: &str) -> String {
     let names: Vec<&str> = definition.hosts.iter().map(|h| h.name.as_str()).collect();
     format!("no host {such} in the configuration; its hosts are {}", names.join(", "))
 }
 
-/// Fails with a sentence that lists the services if `service` is none of them.
+/// Returns an error that lists the configured services if `service` is not one of them.
 pub fn check_service(definition: &Definition, service: &str) -> Result<(), String> {
     let known = services(definition);
     match known.iter().any(|name| name == service) {
@@ -41,13 +42,13 @@ pub fn check_service(definition: &Definition, service: &str) -> Result<(), Strin
     }
 }
 
-/// Returns the properties of a client that decide its slice of a service.
+/// Returns the client properties that determine its slice in a service.
 pub fn affinity(definition: &Definition, service: &str) -> Affinity {
     definition.service(service).map_or(definition.affinity, |s| s.affinity)
 }
 
-/// Returns the names of a definition's services. The service `default` takes the rest (other ports, ARP, ICMP); if the definition
-/// does not list it, it comes last.
+/// Returns the names of a config's services. The `default` service handles all remaining traffic (other ports, ARP and
+/// ICMP), and is appended if the config does not list it.
 pub fn services(definition: &Definition) -> Vec<String> {
     let mut names: Vec<String> = definition.services.iter().map(|s| s.name.clone()).collect();
     if !names.iter().any(|name| name == DEFAULT_SERVICE) {
@@ -56,7 +57,7 @@ pub fn services(definition: &Definition) -> Vec<String> {
     names
 }
 
-/// Returns the definition for the core, with its name among the hosts.
+/// Converts a config to the core's representation, using `id` as its ID.
 pub fn cluster(definition: &Definition, id: DefinitionId) -> Cluster {
     Cluster {
         name: definition.cluster.clone(),
@@ -67,7 +68,7 @@ pub fn cluster(definition: &Definition, id: DefinitionId) -> Cluster {
     }
 }
 
-/// Returns a service for the core.
+/// Converts a service to the core's representation.
 pub fn core_service(definition: &Definition, name: &str) -> Service {
     let shared = Service::shared(name);
     let Some(written) = definition.service(name) else { return shared };
@@ -82,7 +83,7 @@ pub fn core_service(definition: &Definition, name: &str) -> Service {
     };
     let listed: Vec<(String, Option<u8>)> =
         written.hosts.iter().map(|host| (host.name.clone(), host.weight)).collect();
-    // Without hosts of its own, a service prefers them in the definition's order.
+    // A service without its own host list prefers hosts in config order.
     let hosts = match mode {
         Mode::Single { .. } if listed.is_empty() => {
             definition.hosts.iter().map(|host| (host.name.clone(), None)).collect()
@@ -92,8 +93,8 @@ pub fn core_service(definition: &Definition, name: &str) -> Service {
     Service { hosts, mode, ill_serve, ..shared }
 }
 
-/// Returns the ownership table of a service, healthy on all of these hosts. No host owns a slice where they are too few to serve
-/// (`partition: majority`).
+/// Returns the ownership table of a service, assuming that it is healthy on all `alive` hosts. No slice has an owner if
+/// they are too few to serve (`partition: majority`).
 pub fn table(definition: &Definition, service: &str, alive: &[String]) -> Table {
     let cluster = cluster(definition, DefinitionId([0; 16]));
     let member = |h: &Host| Member {
@@ -111,7 +112,7 @@ pub fn table(definition: &Definition, service: &str, alive: &[String]) -> Table 
     core_service(definition, service).table(&cluster, &members)
 }
 
-/// Returns the behaviour of a part of the cluster that is cut off.
+/// Returns the configured policy for network partitions.
 pub fn partition(definition: &Definition) -> Partition {
     match definition.partition {
         onemac_config::Partition::Serve => Partition::Serve,
@@ -119,22 +120,26 @@ pub fn partition(definition: &Definition) -> Partition {
     }
 }
 
-/// Returns the definition's durations for the core.
+/// Converts the config's timing parameters to the core's representation.
 pub fn timing(definition: &Definition) -> Timing {
     Timing { heartbeat: definition.timing.heartbeat, lease: definition.timing.lease }
 }
 
-/// Returns the services whose connections are followed: not those with `track: never`, and those of UDP alone only with `track:
-/// sessions`. An unlisted `default` is followed where another service is: conntrack works for the whole host then.
+/// Returns the services whose connections are tracked.
+///
+/// Services with `track: never` are excluded, and UDP-only services are included only with `track: sessions`. An
+/// implicit `default` service is tracked whenever another service is, because conntrack is then active for the whole
+/// host.
 pub fn follow(definition: &Definition) -> Follow {
     let tcp = |s: &onemac_config::Service| {
         let tcp = s.protocols.is_empty() || s.protocols.contains(&Protocol::Tcp);
-        // Real servers that answer clients directly keep the connections themselves, and IPVS has a table of its own; every
-        // director sends a client to the same server. But each director is `local` to its own clients alone.
+        // Real servers that reply to clients directly hold the connections themselves, and IPVS has its own table. In
+        // both cases every director sends a client to the same server. The exception is a `local` server, which on each
+        // director serves only that director's clients.
         let passes = s.backends.is_some() && !is_translated(s) && !is_served_here_too(definition, s);
         tcp && !passes && !s.cut_connections && (s.track != Track::Never || is_translated(s))
     };
-    // Real servers keep the sessions of a service that is forwarded.
+    // The sessions of a forwarded service are held by its real servers.
     let keeps_sessions = |s: &&onemac_config::Service| s.track == Track::Sessions && s.backends.is_none();
     let sessions: BTreeSet<String> =
         definition.services.iter().filter(keeps_sessions).map(|s| s.name.clone()).collect();
@@ -156,8 +161,8 @@ pub fn follow(definition: &Definition) -> Follow {
     Follow { services, sessions, drain_timeout: definition.timing.drain_timeout }
 }
 
-/// Whether nftables forwards some clients unchanged and leaves others to the director itself. Where directors are each other's
-/// servers, connections of each other's clients stay in place anyway.
+/// Returns whether nftables forwards some clients unchanged and leaves others to the director itself. If the directors
+/// are each other's real servers, their clients' connections stay in place anyway.
 fn is_served_here_too(definition: &Definition, service: &onemac_config::Service) -> bool {
     let is_host = |address: &ServerAddress| {
         definition.hosts.iter().any(|host| *address == ServerAddress::Ip(host.gossip.ip()))
@@ -171,14 +176,14 @@ fn is_served_here_too(definition: &Definition, service: &onemac_config::Service)
     })
 }
 
-/// Whether nftables translates the service's addresses, which it does by conntrack.
+/// Returns whether nftables performs NAT for the service, which relies on conntrack.
 pub fn is_translated(service: &onemac_config::Service) -> bool {
     let by_nft =
         |backends: &Backends| backends.method == Method::Nat && backends.forwarded_by() == Engine::Nft;
     service.backends.as_ref().is_some_and(by_nft)
 }
 
-/// Returns the services of a new definition that take traffic from other services of the one in force.
+/// Returns the services in a new config that take over traffic from other services in the active config.
 pub fn sources(before: &Definition, after: &Definition) -> Sources {
     let mut sources = Sources::new();
     let mut takes = |to: &str, from: &str| {
@@ -186,11 +191,11 @@ pub fn sources(before: &Definition, after: &Definition) -> Sources {
             sources.entry(to.to_owned()).or_default().insert(from.to_owned());
         }
     };
-    // One port for each range within which no service of either definition begins or ends.
+    // Sample one port from each range within which no service of either config starts or ends.
     let ranges = || before.services.iter().chain(&after.services).flat_map(|service| &service.ports);
     let ports: BTreeSet<u16> =
         ranges().flat_map(|range| [Some(range.first), range.last.checked_add(1)]).flatten().collect();
-    // A new address has had no traffic.
+    // A newly added VIP has no traffic to take over.
     let vips: Vec<IpAddr> = after.vips.iter().copied().filter(|vip| before.vips.contains(vip)).collect();
     for port in ports {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
@@ -202,7 +207,8 @@ pub fn sources(before: &Definition, after: &Definition) -> Sources {
     sources
 }
 
-/// Returns the service that has this port of a shared address. What is forwarded to other addresses belongs to `default`.
+/// Returns the service that handles this port of a VIP. Traffic that is forwarded to other addresses belongs to
+/// `default`.
 pub fn service_at(definition: &Definition, vip: IpAddr, protocol: Protocol, port: u16) -> &str {
     let has = |s: &&onemac_config::Service| {
         let is_for = definition.vips.contains(&vip) && (s.vips.is_empty() || s.vips.contains(&vip));
@@ -216,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_takes_traffic_of_those_that_had_its_ports_and_addresses() {
+    fn sources_are_previous_owners_of_ports_and_vips() {
         let parse = |services: &str| {
             let text = format!(
                 "cluster: a\nsecret_file: s\nvips: [192.0.2.53, 192.0.2.54]\n\

@@ -1,9 +1,9 @@
-//! Frames on the service wire: which of them belong to this cluster, and which are new.
+//! Filters frames on the service network, keeping the new ones that belong to this cluster.
 //!
-//! The content of a frame is a message ([`exchange`]). While two secrets are accepted, every message goes out under each, for hosts
-//! that do not accept the other. That a frame is authentic does not say when it was made: replays are refused where messages are
-//! read. Repeated messages are dropped here already: the core never sees them. So are those of another cluster, whatever its secret
-//! and the names of its hosts.
+//! Each frame contains one message ([`exchange`]). While two secrets are accepted, every message is sent once with
+//! each, for the benefit of hosts that accept only one. Authentication does not prove when a frame was created, so
+//! replays are rejected when messages are processed. Duplicate messages are already dropped here and never reach the
+//! core. So are messages from another cluster, regardless of its secret and host names.
 
 mod authenticator;
 
@@ -18,14 +18,15 @@ use self::authenticator::{FrameAuthenticator, Verified, content};
 use crate::exchange;
 use crate::message::Header;
 
-/// Limit of remembered senders: more than a definition has hosts. Adding one takes the secret.
+/// Maximum number of tracked senders, which is more than a config can have hosts. Adding one requires the secret.
 const SENDERS: usize = 1024;
 
-/// Time for which a host that has marked its frames as this cluster's is expected to go on, unless its machine returns to release
-/// 0.1. Unmarked frames in its name from another machine within this time belong to another cluster.
+/// How long a host that has sent frames with this cluster's mark is expected to keep doing so, unless its machine is
+/// downgraded to release 0.1. During this time, unmarked frames sent in its name by another machine are attributed to
+/// another cluster.
 const MARKED: Duration = Duration::from_secs(10);
 
-/// Maker and reader of one host's frames.
+/// Builds and parses the frames of one host.
 pub struct Frames {
     authenticator: FrameAuthenticator,
     newest: Newest,
@@ -33,7 +34,7 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// Creates the state for a cluster of this name, on a device with this address.
+    /// Creates the state for the named cluster, on an interface with the given MAC address.
     pub fn new(cluster: &str, keys: &[Key], mac: [u8; 6]) -> Self {
         let authenticator = FrameAuthenticator::new(cluster, keys, mac);
         Frames { authenticator, newest: Newest::default(), senders: Senders::default() }
@@ -48,32 +49,34 @@ impl Frames {
         self.authenticator.mac = mac;
     }
 
-    /// Makes the frames of a message, one under each secret.
+    /// Builds the frames for a message, one for each secret.
     pub fn sign(&self, message: &[u8]) -> Vec<Vec<u8>> {
         self.authenticator.sign(message)
     }
 
-    /// Returns this cluster's new messages in frames that came together.
+    /// Returns the new messages for this cluster in a batch of frames.
     pub fn read<'a>(&mut self, now: Time, frames: &'a [impl AsRef<[u8]>]) -> Vec<&'a [u8]> {
         let mut messages = newest_of(now, frames, &self.authenticator, &mut self.senders);
         messages.retain(|message| self.newest.is_behind(message));
         messages
     }
 
-    /// Returns the hosts that claimed since the last call to serve, or to be about to, with another secret. Anyone may have sent
-    /// such frames.
+    /// Returns the hosts that, since the last call, have claimed to be serving or about to serve with a different
+    /// secret. These frames are unauthenticated, so anyone could have sent them.
     pub(crate) fn serve_apart(&mut self) -> BTreeMap<String, Part> {
         std::mem::take(&mut self.senders.apart)
     }
 
-    /// Whether frames of another cluster with our secret have come since the last call.
+    /// Returns whether frames from another cluster that uses our secret have arrived since the last call.
     pub fn is_copied(&mut self) -> bool {
         !std::mem::take(&mut self.senders.elsewhere).is_empty()
     }
 }
 
-/// Returns the messages of frames that came together. Of each host's heartbeats the latest suffices, so a host that is behind
-/// catches up. Anybody can send an old one again, so an earlier heartbeat that came later hides none.
+/// Returns the messages in a batch of frames.
+///
+/// Only the latest heartbeat of each host is kept, so that a host that has fallen behind can catch up. Anyone can
+/// replay an old heartbeat, so one that arrives later does not hide a newer one.
 fn newest_of<'a>(
     now: Time,
     frames: &'a [impl AsRef<[u8]>],
@@ -98,19 +101,19 @@ fn newest_of<'a>(
     messages
 }
 
-/// Senders of frames of this kind, by cluster.
+/// Tracks the senders of onemac frames, grouped by cluster.
 #[derive(Default)]
 struct Senders {
     /// Time and source MAC address of each host's last frame with our mark.
     marked: BTreeMap<String, (Time, [u8; 6])>,
-    /// Hosts that claim to serve, under another secret.
+    /// Hosts that claim to be serving with a different secret.
     apart: BTreeMap<String, Part>,
-    /// Hosts that send with our secret for another cluster.
+    /// Hosts that use our secret but belong to another cluster.
     elsewhere: BTreeSet<String>,
 }
 
 impl Senders {
-    /// Returns the message in a frame of this cluster.
+    /// Returns the message in a frame if the frame belongs to this cluster.
     fn ours<'a>(
         &mut self,
         now: Time,
@@ -161,18 +164,20 @@ fn source(frame: &[u8]) -> [u8; 6] {
     frame.get(6..).and_then(|rest| rest.first_chunk()).copied().unwrap_or_default()
 }
 
-/// Returns the host that claims in a frame to serve, or to be about to.
+/// Returns the sender of a frame and its role, if it claims to be serving or about to serve.
 fn serving(frame: &[u8]) -> Option<(&str, Part)> {
     let (header, _) = Header::read(content(frame)?)?;
     (header.part != Part::None).then_some((header.host, header.part))
 }
 
-/// Newest heartbeat of each host. One of an earlier incarnation still passes: the host's clock went back.
+/// The latest heartbeat of each host. Heartbeats from an earlier incarnation are still let through, because they mean
+/// that the host's clock jumped backwards.
 #[derive(Default)]
 struct Newest(BTreeMap<String, Stamp>);
 
 impl Newest {
-    /// Whether a message is later than the newest heartbeat, or a piece that belongs to it. A piece may overtake its heartbeat.
+    /// Returns whether a message is newer than the latest heartbeat or is a fragment that belongs to it. A fragment may
+    /// arrive before its heartbeat.
     fn is_behind(&mut self, message: &[u8]) -> bool {
         let Some((host, stamp, kind)) = exchange::origin(message) else { return false };
         let is_piece = kind == Some(exchange::PIECE);
@@ -209,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn who_serves_by_another_secret_is_known() {
+    fn detects_host_serving_with_other_secret() {
         let stamp = Stamp { incarnation: 7, seq: 1 };
         let says = |part| {
             let message = Header { version: VERSION, part, stamp, host: "h1" }.write();
@@ -223,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_heard_before_wakes_nobody() {
+    fn drops_duplicate_and_stale_messages() {
         let message = |seq: u64, kind: u8| {
             let stamp = Stamp { incarnation: 7, seq };
             let mut message = Header { version: VERSION, part: Part::None, stamp, host: "h1" }.write();
@@ -242,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn of_heartbeats_that_came_together_the_latest_genuine_one_of_each_host_is_read() {
+    fn batch_keeps_latest_authentic_heartbeat_per_host() {
         let message = |host: &str, seq: u64, kind: u8| {
             let stamp = Stamp { incarnation: 7, seq };
             let mut message = Header { version: VERSION, part: Part::None, stamp, host }.write();
@@ -253,19 +258,19 @@ mod tests {
         let came = [("h1", 1, 0), ("h2", 5, 0), ("h1", 2, 1), ("h1", 3, 0), ("h1", 4, 0), ("h2", 6, 2)];
         let mut frames: Vec<Vec<u8>> =
             came.iter().map(|(host, seq, kind)| ours.sign(&message(host, *seq, *kind)).remove(0)).collect();
-        // Neither a forged heartbeat nor a repeated old one, which anybody may have sent, counts as the latest.
+        // Neither a forged heartbeat nor a replayed one, which anyone could send, counts as the latest.
         frames.push(theirs.sign(&message("h1", 9, 0)).remove(0));
         frames.push(frames[0].clone());
         let read = Frames::new("prod", &[key(1)], MAC).read(Time(0), &frames);
-        // Bodies and their pieces stay.
+        // Bodies and their fragments are kept.
         let expected = [("h2", 5, 0), ("h1", 2, 1), ("h1", 4, 0), ("h2", 6, 2)];
         assert_eq!(read, expected.map(|(host, seq, kind)| message(host, seq, kind)));
     }
 
-    /// A test cluster has the secret and the host names of this one. Its frames are dropped, also those of release 0.1, as long
-    /// as the host of that name lives here.
+    /// A test cluster uses the same secret and host names as this one. Its frames are dropped, even those from release
+    /// 0.1, as long as our own host with that name is alive.
     #[test]
-    fn frames_of_another_cluster_in_the_name_of_our_host_are_dropped() {
+    fn drops_frames_from_other_cluster_with_same_host_name() {
         let message = |seq| {
             let stamp = Stamp { incarnation: 7, seq };
             Header { version: VERSION, part: Part::Serves, stamp, host: "h1" }.write()
@@ -289,9 +294,9 @@ mod tests {
         assert!(senders.apart.is_empty());
     }
 
-    /// Frames damaged by a host that knows the secret; those of others fail the authentication.
+    /// Tests frames corrupted by a host that knows the secret. Frames from other senders fail authentication.
     #[test]
-    fn damaged_frames() {
+    fn corrupted_frames_do_not_panic() {
         let stamp = Stamp { incarnation: 7, seq: 3 };
         let mut message = Header { version: VERSION, part: Part::Serves, stamp, host: "h1" }.write();
         message.extend([1, 2, 3]);

@@ -1,12 +1,13 @@
-//! Turns reports into messages, and messages into reports. Pure: bytes in, bytes out.
+//! Converts reports to messages and back, without performing any I/O.
 //!
-//! A message is [`Header`], then one of: a heartbeat; a heartbeat and its body; a piece of a body (docs/internals/wire-format.md has the bytes).
-//! The same messages go as frames to all and as datagrams to one. A datagram holds only for one run of its receiver
-//! (docs/internals/wire-format.md); a frame has no receiver, so a host's frames are believed only after it has named our run. From then on a
-//! later message was sent later.
+//! A message is a [`Header`] followed by a heartbeat, a heartbeat with its body, or a fragment of a body. The encoding
+//! is described in docs/internals/wire-format.md. The same messages are sent as broadcast frames and as unicast
+//! datagrams. A datagram is only valid for one run of its receiver. A frame has no specific receiver, so a host's
+//! frames are trusted only after it has echoed our run ID. From then on, a message with a later stamp is known to have
+//! been sent later.
 //!
-//! A heartbeat also names the hosts whose messages do not arrive as they should, and so each host learns what to do: send to them
-//! directly, send the body, relay the messages of a third host.
+//! A heartbeat also lists the hosts whose messages are not arriving properly. From this, each host learns whether it
+//! has to send to a peer directly, resend its body, or relay a third host's messages.
 
 mod body;
 mod extension;
@@ -34,51 +35,53 @@ use self::peer::Peer;
 use self::pieces::Partial;
 use crate::message::{CONTENT_MAX, Header, Message, VERSION};
 
-/// Silence after which a host counts as missed, in half heartbeats: one lost message is not enough.
+/// How long a host must be silent, in half heartbeat intervals, before its messages count as missing. A single lost
+/// message is not enough.
 const MISSED: u32 = 5;
-/// Relays for each pair of hosts; two, so that one may die.
+/// Number of relays for each pair of hosts. There are two so that one of them can fail.
 const RELAYS: usize = 2;
-/// Hosts that get a datagram with each heartbeat, in turn, while it is unknown whether our frames reach them.
+/// Number of hosts that get a datagram with each heartbeat, in round-robin order, while it is unknown whether our
+/// frames reach them.
 const UNKNOWN_BATCH: usize = 2;
-/// Limit of unicasts between two heartbeats: in a common start every host misses every message, and the broadcasts are then
-/// enough.
+/// Maximum number of unicasts between two heartbeats. When all hosts start together, every host is missing every
+/// message, and the broadcasts are then sufficient.
 const UNICASTS_MAX: usize = 128;
-/// Number of missed hosts above which a host counts as missing many; while most do, no host relays. If more than this fall silent
-/// together, there is no time to try one after the other.
+/// Threshold above which a host counts as missing many peers. No host relays while most hosts exceed it. If more peers
+/// than this go silent at once, there is no time to try them one by one.
 const MANY: usize = 8;
-/// Heartbeats for which a host counts as newly silent.
+/// Number of heartbeats for which a silent host still counts as recently heard.
 const LATELY: u32 = 10;
-/// Heartbeats for which a host asks for no relays: from the start of its run, and after it was late itself.
+/// Number of heartbeats for which a host requests no relays after it starts or after it was stalled.
 const SETTLING: u32 = 5;
-/// Limit of remembered hosts: more than a definition has. Adding one takes the secret.
+/// Maximum number of tracked hosts, which is more than a config can have. Adding one requires the secret.
 const PEERS_MAX: usize = 1024;
 
-/// Heartbeats for which a host misses our body before it gets it in pieces of [`SMALL`] bytes.
+/// Number of heartbeats for which a host must be missing our body before it is sent in fragments of [`SMALL`] bytes.
 const TRIES: u8 = 5;
-/// Size of messages that pass ports with a small MTU, in bytes.
+/// Size in bytes of a message that fits through ports with a small MTU.
 const SMALL: usize = 450;
-/// Time for which a host gets only small messages; then large ones are tried again.
+/// How long a host gets only small messages before large ones are tried again.
 const NARROW: Duration = Duration::from_secs(60);
 
-/// Way by which a message came.
+/// The transport by which a message arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Via<'a> {
-    /// A frame on the service wire.
+    /// A frame on the service network.
     Frame,
-    /// A datagram, sent by this host.
+    /// A datagram sent by the named host.
     Datagram(&'a str),
-    /// chitchat; the message may be old.
+    /// Anti-entropy gossip through chitchat. The message may be old.
     AntiEntropy,
 }
 
-/// Result of a received message.
+/// The result of processing a received message.
 #[derive(Debug, Default)]
 pub struct Received {
-    /// The sender's additions to its reports, if they have changed. The core gets them first.
+    /// The sender's report extension fields, if they have changed. They must be passed to the core first.
     pub more: Option<Additions>,
-    /// Message for the core.
+    /// The message to pass to the core.
     pub message: Option<Message>,
-    /// Messages to send at once.
+    /// Messages to send immediately.
     pub unicasts: Vec<Unicast>,
 }
 
@@ -87,59 +90,59 @@ pub struct Received {
 pub struct Unicast {
     /// Name of the host.
     pub to: String,
-    /// Messages in the order of sending.
+    /// The messages, in the order in which to send them.
     pub messages: Vec<Vec<u8>>,
 }
 
-/// Messages of a report, and their receivers.
+/// The messages that carry a report, and their recipients.
 #[derive(Debug)]
 pub struct Outgoing {
     /// Messages to send.
     pub messages: Vec<Vec<u8>>,
-    /// Whether to send them as frames, to all.
+    /// Whether to broadcast the messages as frames.
     pub broadcast: bool,
-    /// Hosts that get them as datagrams.
+    /// Hosts to send the messages to as datagrams.
     pub unicast_to: Vec<String>,
-    /// New body for chitchat to spread, if there is one.
+    /// A new body for chitchat to disseminate, if there is one.
     pub anti_entropy: Option<Vec<u8>>,
 }
 
 /// State of all messages sent and received by this host.
 pub struct Exchange {
-    /// Protocol of this host's messages.
+    /// The protocol version of this host's messages.
     version: u8,
     me: String,
     tag: u16,
     run: Run,
     interval: Duration,
-    /// Other hosts of the definition.
+    /// The other hosts in the config.
     others: Vec<String>,
-    /// Whether gossip has a network of its own.
+    /// Whether gossip uses a dedicated network.
     own_network: bool,
-    /// State of each host from which a message has come.
+    /// State of each host from which a message has been received.
     peers: BTreeMap<String, Peer>,
-    /// This host's body.
+    /// The body of this host's report.
     body: Option<Arc<Body>>,
-    /// This host's newest heartbeat.
+    /// This host's latest heartbeat.
     heartbeat: Option<Heartbeat>,
-    /// Whether the present body was sent to all.
+    /// Whether the current body has been sent to all hosts.
     body_sent: bool,
-    /// Digest of the last body given to chitchat.
+    /// Digest of the last body passed to chitchat.
     spread: Option<Digest>,
-    /// Index of the next host to get a datagram among those that our frames may not reach.
+    /// Round-robin index into the hosts that our frames may not reach, which selects the next one to get a datagram.
     next_unknown: usize,
-    /// Time since which this host's own heartbeats have been punctual.
+    /// The time since which this host has sent its heartbeats on schedule.
     in_time_since: Time,
-    /// Time of the last heartbeat to all.
+    /// When the last heartbeat was sent to all hosts.
     last_sent: Time,
     /// Number of unicasts allowed before the next heartbeat.
     unicasts_left: usize,
-    /// Whether most hosts miss many others, so that relays are of no use.
+    /// Whether most hosts are missing many peers, in which case relaying does not help.
     crowded: bool,
 }
 
 impl Exchange {
-    /// Creates the state for a new run. Datagrams go out besides frames until the path of gossip is known.
+    /// Creates the state for a new run. Datagrams are sent in addition to frames until the gossip path is known.
     pub fn new(me: &str, run: Run, interval: Duration, now: Time) -> Self {
         Exchange {
             version: VERSION,
@@ -162,30 +165,31 @@ impl Exchange {
         }
     }
 
-    /// Makes this host speak another protocol, as a program of another release would.
+    /// Overrides the protocol version, to emulate a binary from another release.
     #[cfg(feature = "mutations")]
     pub fn set_version(&mut self, version: u8) {
         self.version = version;
     }
 
-    /// Replaces the other hosts and the time between heartbeats.
+    /// Sets the other hosts and the heartbeat interval.
     pub fn set_hosts(&mut self, others: impl IntoIterator<Item = String>, interval: Duration) {
         self.others = others.into_iter().filter(|other| *other != self.me).collect();
         self.others.sort_unstable();
         self.interval = interval;
     }
 
-    /// Notes whether gossip has a network of its own: then every heartbeat goes by both, for either may be cut.
+    /// Sets whether gossip uses a dedicated network. If it does, every heartbeat is sent on both networks, because
+    /// either one may fail.
     pub fn set_own_network(&mut self, own_network: bool) {
         self.own_network = own_network;
     }
 
-    /// Returns the time of a host's last frame.
+    /// Returns when the last frame from a host arrived.
     pub fn frame_heard(&self, host: &str) -> Option<Time> {
         self.peers.get(host)?.frame
     }
 
-    /// Makes the messages for a report; `None` if it is too large.
+    /// Builds the messages for a report, or returns `None` if it is too large.
     pub fn send(
         &mut self,
         now: Time,
@@ -193,7 +197,8 @@ impl Exchange {
         to: &Recipients,
     ) -> Option<Outgoing> {
         let all = *to == Recipients::All;
-        // An agent without time to send has none to receive: missing messages may wait in its sockets.
+        // An agent that was too busy to send was also too busy to receive, so missing messages may be queued in its
+        // sockets.
         if now.since(self.last_sent) > self.interval * 3 / 2 {
             self.in_time_since = now;
         }
@@ -206,7 +211,8 @@ impl Exchange {
         });
         let missing = missing.take(MISSING_MAX).collect();
         let part = report.part();
-        // No host can ask for a last message again. And hosts that miss the body also act on the part that this host takes.
+        // Resend the body with a final message, which no host can request again. Also resend it when our serving role
+        // changes, because hosts that are missing the body act on that role too.
         let is_last = report.state == HostState::Left;
         if is_last || self.heartbeat.as_ref().is_some_and(|before| before.part != part) {
             self.body_sent = false;
@@ -243,8 +249,11 @@ impl Exchange {
         Some(Outgoing { messages, broadcast: all, unicast_to, anti_entropy })
     }
 
-    /// Adds to a report the incarnations of hosts whose clocks went back, where the core does not know them: it has believed none
-    /// of their reports, or a late one of another protocol has come since. Number 0 acknowledges nothing.
+    /// Adds the previous incarnations of hosts whose clocks jumped backwards to a report, if the core does not know
+    /// them.
+    ///
+    /// This happens if the core never accepted any of their reports, or if a delayed report with a different protocol
+    /// version has arrived since. Sequence number 0 is used because it acknowledges nothing.
     fn with_former_incarnations<'a>(&self, now: Time, report: &'a Report) -> Cow<'a, Report> {
         let mut report = Cow::Borrowed(report);
         for (host, peer) in &self.peers {
@@ -257,7 +266,7 @@ impl Exchange {
         report
     }
 
-    /// Returns the heartbeat's changes for this report, with a new body if need be.
+    /// Returns the changes to put in the heartbeat for this report, creating a new body if necessary.
     fn changes(&mut self, report: &Report, more: &Additions) -> Option<Vec<u8>> {
         let mut runs: Vec<Run> = self.peers.values().filter_map(|peer| peer.run).collect();
         runs.sort_unstable();
@@ -271,13 +280,13 @@ impl Exchange {
         self.body = Some(body);
         self.body_sent = false;
         if self.others.len() >= LARGE {
-            // While many hosts join, others miss each body because it is new, not because it is large.
+            // While many hosts are joining, peers miss each body because it is new, not because it is too large.
             self.peers.values_mut().for_each(|peer| peer.missed = 0);
         }
         changes
     }
 
-    /// Finds the hosts that miss our body heartbeat after heartbeat, though they hear us.
+    /// Detects hosts that receive our heartbeats but keep missing our body, which suggests a small MTU.
     fn find_narrow(&mut self, now: Time) {
         for peer in self.peers.values_mut() {
             let lately = peer.heard().is_some_and(|at| now.since(at) <= self.interval * LATELY);
@@ -289,7 +298,7 @@ impl Exchange {
         }
     }
 
-    /// Returns the size of the largest message that reaches all hosts, in bytes.
+    /// Returns the size in bytes of the largest message that reaches all hosts.
     fn room(&self, now: Time) -> usize {
         if self.narrow(now).next().is_some() { SMALL } else { CONTENT_MAX }
     }
@@ -300,10 +309,10 @@ impl Exchange {
         self.peers.iter().filter(move |(_, peer)| is_narrow(peer)).map(|(host, _)| host.as_str())
     }
 
-    /// Returns the hosts that do not receive our frames, and some of those that may not.
+    /// Returns the hosts that do not receive our frames, plus a few of those for which this is unknown.
     fn unreached(&mut self, now: Time) -> Vec<String> {
         let (mut unreached, mut unknown) = (Vec::new(), Vec::new());
-        // A switch may have begun to swallow all broadcasts, or some of them.
+        // A switch may have started dropping some or all broadcasts.
         let is_silenced = |peer: &Peer| {
             let lately = peer.heard().is_some_and(|at| now.since(at) <= self.interval * LATELY);
             peer.proven && lately && !self.is_recent(now, peer.frame)
@@ -318,9 +327,9 @@ impl Exchange {
                 None | Some(Some(Missing::Body)) if are_silenced && known.is_some_and(is_silenced) => {
                     unreached.push(other.clone());
                 }
-                // A host that misses the body may have received our frame, or only a datagram.
+                // A host that is missing the body may have received our frame, or only a datagram.
                 None | Some(Some(Missing::Body)) => unknown.push(other),
-                // Broadcasts pass the other way, so the host has probably missed ours because they came late.
+                // Broadcasts work in the other direction, so the host probably missed ours only because they were late.
                 Some(_) if self.holds_back(now) && peer.is_some_and(|it| self.is_recent(now, it.frame)) => {
                     unknown.push(other);
                 }
@@ -333,13 +342,15 @@ impl Exchange {
         unreached
     }
 
-    /// Whether missing messages may still wait in this host's sockets.
+    /// Returns whether missing messages may still be queued in this host's sockets.
     fn is_settling(&self, now: Time) -> bool {
         now.since(self.in_time_since) < self.interval * SETTLING
     }
 
-    /// Whether this host has been late in a large cluster. Others miss its messages for that reason, and it misses theirs: more
-    /// messages would make all of them later still.
+    /// Returns whether this host should back off because it was recently late in a large cluster.
+    ///
+    /// That delay is why it and its peers are missing each other's messages, and sending more would only delay them
+    /// further.
     fn holds_back(&self, now: Time) -> bool {
         self.others.len() >= LARGE && self.is_settling(now)
     }
@@ -348,13 +359,13 @@ impl Exchange {
         heard.is_some_and(|at| now.since(at) <= self.interval * MISSED / 2)
     }
 
-    /// Returns hosts that send frames but are not in the definition. Their bodies tell why.
+    /// Returns the hosts that send frames but are not in the config. Their bodies reveal why.
     fn unnamed(&self, now: Time) -> impl Iterator<Item = &String> {
         let unnamed = self.peers.iter().filter(|(host, _)| self.others.binary_search(host).is_err());
         unnamed.filter(move |(_, peer)| self.is_recent(now, peer.frame)).map(|(host, _)| host)
     }
 
-    /// Returns the part of a host's messages that does not arrive here.
+    /// Returns which of a host's messages do not reach this host.
     fn missing(&self, now: Time, host: &str) -> Option<Missing> {
         let Some(peer) = self.peers.get(host).filter(|peer| self.is_recent(now, peer.heard())) else {
             if self.holds_back(now) && self.peers.get(host).is_some_and(|peer| peer.proven && peer.delivered)
@@ -372,7 +383,7 @@ impl Exchange {
         }
     }
 
-    /// Reads a message; `None` if it has nothing new.
+    /// Processes a received message. Returns `None` if it contains nothing new.
     pub fn receive(&mut self, now: Time, via: Via<'_>, message: &[u8]) -> Option<Received> {
         let (header, rest) = Header::read(message)?;
         let host = header.host;
@@ -383,7 +394,8 @@ impl Exchange {
         }
         let (&kind, rest) = rest.split_first()?;
         if header.stamp.incarnation < peer.newest.incarnation && via != Via::AntiEntropy {
-            // The sender's clock went back. Our report tells it which incarnation it had, and it begins a later one.
+            // The sender's clock jumped backwards. Our report tells it its previous incarnation, so that it starts a
+            // later one.
             self.body_sent = false;
             peer.went_back = Some(now);
         }
@@ -393,7 +405,8 @@ impl Exchange {
             _ => take_heartbeat(peer, (now, via), &header, (kind, rest), us)?,
         };
         if is_news && !peer.proven && peer.misses(self.tag) == Some(Missing::Body) {
-            // Our body shows the sender that we know its run; it can then prove that its messages belong to ours.
+            // Our body shows the sender that we know its run ID. It can then prove that its messages were sent during
+            // our run.
             self.body_sent = false;
         }
         let had_body = known.is_some() && known == peer.body.as_ref().map(|body| body.digest);
@@ -412,7 +425,7 @@ impl Exchange {
         Some(Received { more, message: report.map(Message::Report), unicasts })
     }
 
-    /// Relays a message of `sender` to the hosts that it does not reach.
+    /// Relays a message from `sender` to the hosts that `sender` cannot reach.
     fn relay_to_all(&self, now: Time, sender: &str, changed: bool, unicasts: &mut Vec<Unicast>) {
         let Some(from) = self.peers.get(sender).filter(|_| !self.crowded) else { return };
         for (to, peer) in &self.peers {
@@ -424,10 +437,10 @@ impl Exchange {
         }
     }
 
-    /// Sends a host the messages that it reports as missing: our body, and the messages of hosts that do not reach it.
+    /// Sends a host the messages that it reports as missing: our body, and the messages of hosts that cannot reach it.
     fn send_missing(&mut self, now: Time, to: &str, unicasts: &mut Vec<Unicast>) {
         let misses_ours = self.peers.get(to).is_some_and(|peer| peer.misses(self.tag) == Some(Missing::Body));
-        // The first host that asks gets the body at once, the others with the next heartbeat.
+        // The first host to request the body gets it immediately. The others get it with the next heartbeat.
         if misses_ours && std::mem::take(&mut self.body_sent) {
             let room = self.room(now);
             let messages =
@@ -439,7 +452,8 @@ impl Exchange {
             let missing = peer.misses(from.tag);
             let lost = missing == Some(Missing::Everything) && !self.crowded;
             let relays = lost && self.is_recent(now, from.heard()) && self.is_relay(now, sender, to);
-            // An agent that was being replaced has missed the last message of a host that has left, which cannot repeat it.
+            // An agent that was restarting may have missed the final message of a departed host, which cannot resend
+            // it.
             let repeats = missing == Some(Missing::Body) && self.has_just_left(now, from);
             if (relays || repeats) && sender != to {
                 let messages = from.relay(sender, true);
@@ -453,8 +467,11 @@ impl Exchange {
         lately && peer.body.as_ref().is_some_and(|body| body.report.state == HostState::Left)
     }
 
-    /// Whether most hosts miss many others that we hear. Then all are starting together or overloaded, and relays would make that
-    /// worse. A few that miss many need relays: without their answers the others' leases would end.
+    /// Returns whether most hosts are missing many peers that we hear from.
+    ///
+    /// In that case the hosts are all starting together or are overloaded, and relaying would make things worse. If
+    /// only a few hosts are missing many peers, they need relays, because the other hosts' leases would expire without
+    /// their acknowledgements.
     fn is_crowded(&self, now: Time) -> bool {
         let heard: Vec<&Peer> =
             self.peers.values().filter(|peer| self.is_recent(now, peer.heard())).collect();
@@ -465,7 +482,8 @@ impl Exchange {
         heard.iter().filter(misses_many).count() * 2 > heard.len()
     }
 
-    /// Whether this host must relay from `sender` to `to`: the hosts do that which hear both, and `sender` best.
+    /// Returns whether this host must relay from `sender` to `to`. The relays are chosen from the hosts that hear from
+    /// both, preferring those with the best link from `sender`.
     fn is_relay(&self, now: Time, sender: &str, to: &str) -> bool {
         let Some((from, receiver)) = self.peers.get(sender).zip(self.peers.get(to)) else {
             return false;
@@ -490,7 +508,7 @@ impl Exchange {
     }
 }
 
-/// Returns the state of a host; a new one if there is none.
+/// Returns the state of a host, creating it if necessary.
 fn peer_mut<'a>(peers: &'a mut BTreeMap<String, Peer>, host: &str) -> Option<&'a mut Peer> {
     if !peers.contains_key(host) {
         if peers.len() >= PEERS_MAX {
@@ -501,7 +519,7 @@ fn peer_mut<'a>(peers: &'a mut BTreeMap<String, Peer>, host: &str) -> Option<&'a
     peers.get_mut(host)
 }
 
-/// Notes a message of another version, of which only the header is readable.
+/// Records a message with a different protocol version, of which only the header can be decoded.
 fn other_version(
     peer: &mut Peer,
     now: Time,
@@ -515,14 +533,15 @@ fn other_version(
     }
     peer.newest = stamp;
     peer.note_heard(now, host, via);
-    // Its earlier messages in our version no longer count.
+    // Discard the host's earlier messages in our version.
     (peer.proven, peer.heartbeat, peer.delivered) = (false, None, true);
     peer.missing.clear();
     let message = Message::OtherVersion { host: host.into(), stamp, part, newer: version > ours };
     Some(Received { message: Some(message), ..Received::default() })
 }
 
-/// Adds a piece of a body; `None` unless that completes the body. A piece is no sign of life: false.
+/// Adds a body fragment. Returns `None` if the body is still incomplete, and otherwise `Some(false)`, because a
+/// fragment does not prove that its sender is alive.
 fn take_piece(peer: &mut Peer, header: &Header<'_>, rest: &[u8], us: (&str, Run)) -> Option<bool> {
     let (digest, piece) = rest.split_first_chunk()?;
     if peer.body.as_ref().is_some_and(|body| body.digest == *digest) {
@@ -537,7 +556,8 @@ fn take_piece(peer: &mut Peer, header: &Header<'_>, rest: &[u8], us: (&str, Run)
     Some(false)
 }
 
-/// Reads a heartbeat, perhaps with its body; `None` if it is late or malformed. Returns whether it is the newest one.
+/// Processes a heartbeat, which may include its body. Returns whether it is the latest one, or `None` if it is stale or
+/// malformed.
 fn take_heartbeat(
     peer: &mut Peer,
     (now, via): (Time, Via<'_>),
@@ -557,11 +577,11 @@ fn take_heartbeat(
     if kind == HEARTBEAT_WITH_BODY && !has_body && digest(body) == heartbeat.digest {
         peer.take_body(host, stamp, (heartbeat.digest, body.to_vec()), us);
     }
-    // Otherwise two hosts could relay the last message of a dead one to each other for ever.
+    // Without this check, two hosts could relay a failed host's last message to each other forever.
     if is_news || matches!(via, Via::Frame) || via == Via::Datagram(host) {
         peer.note_heard(now, host, via);
     }
-    // A datagram was made for this run, and a relaying host vouches for the message.
+    // A datagram is bound to this run, and a relaying host vouches for the message that it carries.
     peer.proven |= matches!(via, Via::Datagram(_));
     if is_news {
         peer.newest = stamp;
@@ -573,7 +593,7 @@ fn take_heartbeat(
     Some(is_news)
 }
 
-/// Returns sender, stamp and kind of a message; the kind is unknown in another version.
+/// Returns the sender, stamp and type of a message. The type is `None` for a different protocol version.
 pub fn origin(message: &[u8]) -> Option<(&str, Stamp, Option<u8>)> {
     let (header, rest) = Header::read(message)?;
     let kind = rest.first().copied().filter(|_| header.version == VERSION);

@@ -1,4 +1,4 @@
-//! Messages received from another host.
+//! Tracks the messages received from a peer.
 
 use onemac_core::report::{Heard, Stamp};
 use onemac_core::time::Time;
@@ -10,36 +10,37 @@ use super::heartbeat::{Heartbeat, Missing, tag};
 use super::pieces::Partial;
 use crate::message::CONTENT_MAX;
 
-/// State of another host's messages.
+/// Receive state for one peer.
 #[derive(Debug)]
 pub struct Peer {
     pub tag: u16,
-    /// Stamp of the newest message, believed or not.
+    /// Stamp of the latest message, whether or not it was trusted.
     pub newest: Stamp,
-    /// Time of the last message of an earlier incarnation than [`Self::newest`]: the host's clock went back.
+    /// When a message last arrived from an incarnation earlier than [`Self::newest`], which means that the host's clock
+    /// jumped backwards.
     pub went_back: Option<Time>,
     /// Whether the host has proved that its messages were sent during our run.
     pub proven: bool,
     pub run: Option<Run>,
     pub body: Option<Body>,
-    /// Additions to its reports that the core knows.
+    /// The report extension fields that were last passed to the core.
     told: Option<Additions>,
-    /// Whether a body has come since.
+    /// Whether a new body has arrived since then.
     has_new_body: bool,
     pub partial: Option<Partial>,
-    /// Newest heartbeat.
+    /// The latest heartbeat.
     pub heartbeat: Option<Heartbeat>,
-    /// Whether the core has the report of that heartbeat.
+    /// Whether the report for that heartbeat has been passed to the core.
     pub delivered: bool,
-    /// Time of the last frame, the last datagram of the host's own, and the last relayed message.
+    /// Arrival times of the last frame, the last datagram sent by the host itself, and the last relayed message.
     pub frame: Option<Time>,
     pub datagram: Option<Time>,
     pub relayed: Option<Time>,
-    /// Number of our last heartbeats at which the host missed our body.
+    /// Number of our consecutive heartbeats for which the host was missing our body.
     pub missed: u8,
-    /// Time until which the host gets only small messages, since large ones do not reach it.
+    /// The time until which the host gets only small messages, because large ones do not reach it.
     pub narrow_until: Option<Time>,
-    /// Messages that the host misses, by its newest heartbeat, in order of their senders' tags.
+    /// The messages that the host is missing according to its latest heartbeat, sorted by sender tag.
     pub missing: Vec<(u16, Missing)>,
 }
 
@@ -66,14 +67,14 @@ impl Peer {
         }
     }
 
-    /// Returns the messages that the host misses of the one with this tag, if any.
+    /// Returns which messages the host is missing from the sender with this tag, if any.
     pub fn misses(&self, tag: u16) -> Option<Missing> {
-        // If two hosts have this tag, the last entry is that of the greater loss.
+        // If two hosts have this tag, the last entry is the more severe one.
         let end = self.missing.partition_point(|missing| missing.0 <= tag);
         self.missing[..end].last().filter(|missing| missing.0 == tag).map(|missing| missing.1)
     }
 
-    /// Returns the time of the last message, by any way.
+    /// Returns when the last message arrived over any transport.
     pub fn heard(&self) -> Option<Time> {
         self.frame.max(self.datagram).max(self.relayed)
     }
@@ -87,7 +88,8 @@ impl Peer {
         }
     }
 
-    /// Takes a body that came with this message. If it names our run, later messages were sent during our run.
+    /// Stores a body that arrived with this message. If it contains our run ID, all later messages were sent during our
+    /// run.
     pub fn take_body(
         &mut self,
         host: &str,
@@ -105,7 +107,8 @@ impl Peer {
         (self.body, self.has_new_body) = (Some(body), true);
     }
 
-    /// Returns the report of the newest heartbeat, if that is believed, its body is there, and the core does not have it.
+    /// Returns the report for the latest heartbeat, provided that it is trusted, its body has arrived and it has not
+    /// been passed to the core yet.
     pub fn report(&mut self) -> Option<Heard> {
         let heartbeat = self.heartbeat.as_ref().filter(|_| self.proven && !self.delivered)?;
         let body = self.body.as_mut().filter(|body| body.digest == heartbeat.digest)?;
@@ -114,14 +117,14 @@ impl Peer {
         Some(heard)
     }
 
-    /// Returns the additions to the host's reports, if the core does not know them yet.
+    /// Returns the host's report extension fields if they have changed since they were last passed to the core.
     pub fn news_of_more(&mut self) -> Option<Additions> {
         let body = self.body.as_ref().filter(|_| std::mem::take(&mut self.has_new_body))?;
         let more = extension::of(&body.runs);
         (self.told.as_ref() != Some(&more)).then(|| self.told.insert(more).clone())
     }
 
-    /// Returns the host's newest heartbeat, with its body if need be, for a third host.
+    /// Returns the host's latest heartbeat, optionally with its body, for relaying to a third host.
     pub fn relay(&self, host: &str, with_body: bool) -> Option<Vec<Vec<u8>>> {
         let heartbeat = self.heartbeat.as_ref().filter(|_| self.delivered)?;
         Some(heartbeat.messages(host, self.body.as_ref().filter(|_| with_body), CONTENT_MAX))

@@ -1,6 +1,8 @@
-//! A body that is too large for one frame goes in pieces: `index (2) | count (2) | bytes`, little-endian.
+//! Fragments bodies that are too large for one frame. A fragment is encoded as `index (2) | count (2) | bytes`,
+//! little-endian.
 //!
-//! The pieces are the same whenever the body is sent, so one that has arrived is not needed again.
+//! A body is split the same way every time it is sent, so a fragment that has arrived does not need to be received
+//! again.
 
 use onemac_core::report::Stamp;
 
@@ -8,10 +10,11 @@ use super::body::{Digest, digest};
 use crate::message::BODY_MAX;
 
 const HEADER: usize = 4;
-/// Maximum number of pieces of a body.
+/// Maximum number of fragments per body.
 const COUNT_MAX: usize = BODY_MAX.div_ceil(1000);
 
-/// Splits a body into pieces of at most `room` bytes, or larger ones if there would be more than [`COUNT_MAX`].
+/// Splits a body into fragments of at most `room` bytes, or larger ones if there would otherwise be more than
+/// [`COUNT_MAX`].
 pub fn split(body: &[u8], room: usize) -> Vec<Vec<u8>> {
     let chunks = body.chunks(room.saturating_sub(HEADER).max(body.len().div_ceil(COUNT_MAX)).max(1));
     let count = chunks.len() as u16;
@@ -19,18 +22,18 @@ pub fn split(body: &[u8], room: usize) -> Vec<Vec<u8>> {
     (0..count).zip(chunks).map(piece).collect()
 }
 
-/// Body of which pieces are missing.
+/// A partially reassembled body.
 #[derive(Debug)]
 pub struct Partial {
     digest: Digest,
-    /// Newest message that brought a piece.
+    /// Stamp of the latest message that carried a fragment.
     stamp: Stamp,
     pieces: Vec<Option<Vec<u8>>>,
 }
 
 impl Partial {
-    /// Adds a piece; returns the body if that completes it. At most one body of a host is put together at a time: the one that
-    /// was sent last.
+    /// Adds a fragment and returns the body if it is now complete. Only the most recently sent body of each host is
+    /// reassembled.
     pub fn take(slot: &mut Option<Partial>, digest: Digest, stamp: Stamp, piece: &[u8]) -> Option<Vec<u8>> {
         let (header, bytes) = piece.split_first_chunk::<HEADER>()?;
         let number = |at: usize| usize::from(u16::from_le_bytes([header[at], header[at + 1]]));

@@ -17,19 +17,19 @@ fn name(n: usize) -> String {
     format!("h{n}")
 }
 
-/// Hosts, their messages, and the links between them.
+/// A simulated network of hosts, with their messages and the links between them.
 struct Net {
     now: u64,
     hosts: Vec<Exchange>,
     reports: Vec<Report>,
-    /// Last report in each core of each host, and its time.
+    /// For each host, the last report that its core received from each peer, and when.
     heard: Vec<BTreeMap<String, (Heard, u64)>>,
-    /// Cut links, from the first host to the second, for frames and for datagrams.
+    /// Failed one-way links as (from, to) pairs, kept separately for frames and datagrams.
     frames_cut: Vec<(usize, usize)>,
     datagrams_cut: Vec<(usize, usize)>,
-    /// A host with a small MTU, and the largest message that reaches it, in bytes.
+    /// A host with a small MTU, and the size in bytes of the largest message that reaches it.
     narrow: Option<(usize, usize)>,
-    /// Messages of the last round: sender, receiver (none: all), bytes.
+    /// The messages of the last round as (sender, receiver, bytes). A receiver of `None` means broadcast.
     last: Vec<(usize, Option<usize>, Vec<u8>)>,
 }
 
@@ -71,7 +71,7 @@ impl Net {
         let via = if by_frame { Via::Frame } else { Via::Datagram(&sender) };
         let Some(received) = self.hosts[to].receive(at(self.now), via, message) else { return };
         if let Some(Message::Report(heard)) = received.message {
-            // The core does the same.
+            // Acknowledge the report, as the core would.
             self.reports[to].heard.insert(heard.report.host.clone(), heard.stamp);
             self.heard[to].insert(heard.report.host.clone(), (heard, self.now));
         }
@@ -115,12 +115,12 @@ impl Net {
         (0..count).for_each(|_| self.heartbeat());
     }
 
-    /// Returns the age in milliseconds of the last report of `of` that `at` has.
+    /// Returns the age in milliseconds of the last report that host `at` received from host `of`.
     fn silence(&self, at: usize, of: usize) -> u64 {
         self.now - self.heard[at].get(&name(of)).map_or(0, |(_, when)| *when)
     }
 
-    /// Begins another run of a host.
+    /// Restarts a host with a new run ID.
     fn begin_anew(&mut self, n: usize, incarnation: u64) {
         self.hosts[n] = self.start(n, 100, self.hosts.len());
         self.reports[n].stamp = Stamp { incarnation, seq: 0 };
@@ -149,7 +149,7 @@ impl Net {
 }
 
 #[test]
-fn a_report_arrives_as_it_was_said_and_a_heartbeat_of_sixteen_hosts_is_small() {
+fn reports_arrive_intact_and_heartbeats_stay_small_with_16_hosts() {
     let mut net = Net::new(16);
     net.heartbeats(10);
     net.ensure_all_heard(0);
@@ -162,7 +162,7 @@ fn a_report_arrives_as_it_was_said_and_a_heartbeat_of_sixteen_hosts_is_small() {
             assert_eq!(net.hosts[of].body.as_ref().unwrap().report.heard.len(), 15);
         }
     }
-    // One frame from each host and no datagram; also after an hour.
+    // Each host sends one frame and no datagrams, even after an hour.
     net.now += 3_600_000;
     for report in &mut net.reports {
         report.stamp.seq += 36_000;
@@ -172,13 +172,13 @@ fn a_report_arrives_as_it_was_said_and_a_heartbeat_of_sixteen_hosts_is_small() {
     assert_eq!(net.last.len(), 16);
     for (_, to, word) in &net.last {
         assert!(to.is_none());
-        // With the authentication and the length of a frame.
+        // Include the frame's length field and authentication tag.
         assert!(2 + 16 + word.len() <= 100, "{} bytes", word.len());
     }
 }
 
 #[test]
-fn with_a_network_of_its_own_every_heartbeat_goes_by_both() {
+fn heartbeats_use_both_networks_with_dedicated_gossip_network() {
     let mut net = Net::new(3);
     net.heartbeats(10);
     net.hosts.iter_mut().for_each(|exchange| exchange.set_own_network(true));
@@ -187,7 +187,7 @@ fn with_a_network_of_its_own_every_heartbeat_goes_by_both() {
 }
 
 #[test]
-fn a_lost_body_is_asked_for_and_nothing_is_told_without_it() {
+fn lost_body_is_requested_before_report_is_delivered() {
     let mut net = Net::new(2);
     net.heartbeats(10);
     net.reports[0].weight = 9;
@@ -195,7 +195,7 @@ fn a_lost_body_is_asked_for_and_nothing_is_told_without_it() {
     let before = net.heard[1][&name(0)].0.stamp;
     net.heartbeat();
     net.frames_cut.clear();
-    // The heartbeat alone brings no report.
+    // A heartbeat without its body produces no report.
     net.now += INTERVAL_MS;
     net.heartbeat_of(0, &Recipients::All);
     assert_eq!(net.heard[1][&name(0)].0.stamp, before);
@@ -204,9 +204,9 @@ fn a_lost_body_is_asked_for_and_nothing_is_told_without_it() {
     assert_eq!((net.silence(1, 0), net.heard[1][&name(0)].0.report.weight), (0, 9));
 }
 
-/// The host's clock went back, and the others refuse its messages. Their reports tell it which incarnation it had.
+/// The host's clock jumped backwards, so its peers reject its messages. Their reports tell it its previous incarnation.
 #[test]
-fn a_host_of_an_earlier_incarnation_is_told_at_once() {
+fn host_with_older_incarnation_is_notified_immediately() {
     let mut net = Net::new(2);
     net.heartbeats(10);
     net.begin_anew(1, 500);
@@ -215,9 +215,9 @@ fn a_host_of_an_earlier_incarnation_is_told_at_once() {
     assert_eq!(net.heard[1][&name(0)].0.acknowledged.map(|stamp| stamp.incarnation), Some(1000));
 }
 
-/// One host was there first, and only frames arrive. The first body that names the other one's run is lost.
+/// One host started first, and only frames get through. The first body that contains the other host's run ID is lost.
 #[test]
-fn by_frames_alone_a_lost_body_keeps_two_hosts_not_apart() {
+fn recovers_from_lost_body_using_only_frames() {
     let mut net = Net::new(2);
     net.cut(0, 1);
     net.heartbeats(20);
@@ -228,7 +228,7 @@ fn by_frames_alone_a_lost_body_keeps_two_hosts_not_apart() {
     net.ensure_all_heard(0);
 }
 
-/// Returns all messages that host 0 has sent by frames, in order.
+/// Returns all messages that host 0 sends as frames, in order.
 fn recorded(net: &mut Net) -> Vec<Vec<u8>> {
     let mut words = Vec::new();
     for _ in 0..20 {
@@ -243,9 +243,9 @@ fn recorded(net: &mut Net) -> Vec<Vec<u8>> {
     words
 }
 
-/// A heartbeat costs its receiver only the changes, whatever the size of the report and the number of hosts.
+/// The receiver of a heartbeat only processes the changes, regardless of the report size and the number of hosts.
 #[test]
-fn heartbeats_that_say_the_same_bring_one_report_and_numbers_of_their_own() {
+fn unchanged_heartbeats_share_report_but_update_stamps() {
     let mut net = Net::new(3);
     net.heartbeats(10);
     let first = Arc::clone(&net.heard[1][&name(0)].0.report);
@@ -263,9 +263,10 @@ fn heartbeats_that_say_the_same_bring_one_report_and_numbers_of_their_own() {
     assert_eq!(net.heard[1][&name(0)].0.report.weight, 7);
 }
 
-/// While many hosts join, these fields change all the time, and a body costs its receivers more than a heartbeat.
+/// These fields change constantly while many hosts are joining, and a body is more expensive to process than a
+/// heartbeat.
 #[test]
-fn where_a_host_stands_and_who_has_begun_anew_is_in_the_heartbeat() {
+fn state_view_and_incarnation_changes_need_no_new_body() {
     let mut net = Net::new(3);
     net.heartbeats(10);
     let digest = net.hosts[0].body.as_ref().unwrap().digest;
@@ -280,7 +281,7 @@ fn where_a_host_stands_and_who_has_begun_anew_is_in_the_heartbeat() {
     for (n, (state, deaf, candidate, view)) in stands.into_iter().enumerate() {
         let report = &mut net.reports[0];
         (report.state, report.deaf, report.candidate, report.view) = (state, deaf, candidate, view);
-        // Host 1 begins another incarnation, in the same run of its agent.
+        // Host 1 starts a new incarnation within the same agent run.
         let stamp = Stamp { incarnation: 1001 + n as u64 * 300, seq: 5 };
         net.reports[0].heard.insert(name(1), stamp);
         net.heartbeat_of(0, &Recipients::All);
@@ -297,9 +298,9 @@ fn where_a_host_stands_and_who_has_begun_anew_is_in_the_heartbeat() {
     }
 }
 
-/// A host that has lost the body cannot ask for it in time.
+/// A host that has lost the body could not request it in time.
 #[test]
-fn with_another_part_and_with_the_last_message_the_body_goes_once_more() {
+fn resends_body_on_role_change_and_final_message() {
     let mut net = Net::new(2);
     net.heartbeats(5);
     let states = [
@@ -320,9 +321,10 @@ fn with_another_part_and_with_the_last_message_the_body_goes_once_more() {
     }
 }
 
-/// In a common start every host asks every other one: the first gets the answer at once, all others with the next heartbeat.
+/// When all hosts start together, each one requests every other host's body. The first requester gets it immediately,
+/// and the rest get it with the next heartbeat.
 #[test]
-fn a_body_goes_at_once_to_the_first_who_asks_and_with_the_next_heartbeat_to_all() {
+fn only_first_requester_gets_body_immediately() {
     let mut net = Net::new(8);
     net.heartbeats(10);
     net.now += INTERVAL_MS;
@@ -350,7 +352,7 @@ fn a_body_goes_at_once_to_the_first_who_asks_and_with_the_next_heartbeat_to_all(
 }
 
 #[test]
-fn what_was_recorded_is_refused_by_the_same_run_and_by_the_next() {
+fn rejects_replays_in_same_and_next_run() {
     let mut net = Net::new(2);
     let words = recorded(&mut net);
     let mut last = 0;
@@ -358,7 +360,7 @@ fn what_was_recorded_is_refused_by_the_same_run_and_by_the_next() {
         let heard = net.hosts[1].receive(at(net.now), Via::Frame, word);
         assert!(heard.is_none_or(|heard| heard.message.is_none()), "a second time");
     }
-    // A fresh host does not take the recorded one for alive, however long the recording is.
+    // A restarted host does not consider the replayed host alive, no matter how long the replay is.
     net.hosts[1] = net.start(1, 99, 2);
     for word in &words {
         net.now += INTERVAL_MS;
@@ -367,7 +369,7 @@ fn what_was_recorded_is_refused_by_the_same_run_and_by_the_next() {
         last += 1;
     }
     assert!(last >= 20);
-    // The recorded host does live, and names the new run.
+    // The replayed host is in fact alive, and echoes the new run ID.
     net.reports[1].stamp = Stamp { incarnation: 2000, seq: 0 };
     net.heard[1].clear();
     net.datagrams_cut.extend([(0, 1), (1, 0)]);
@@ -376,7 +378,7 @@ fn what_was_recorded_is_refused_by_the_same_run_and_by_the_next() {
 }
 
 #[test]
-fn anti_entropy_brings_a_body_and_no_sign_of_life() {
+fn anti_entropy_delivers_body_without_proving_liveness() {
     let mut net = Net::new(2);
     net.now += INTERVAL_MS;
     let report = net.reports[0].clone();
@@ -387,13 +389,13 @@ fn anti_entropy_brings_a_body_and_no_sign_of_life() {
         .unwrap();
     let heard = net.hosts[1].receive(at(net.now), Via::AntiEntropy, &spread).unwrap();
     assert!(heard.message.is_none());
-    // From then on a heartbeat is enough.
+    // From now on, a heartbeat without a body is enough.
     net.heartbeat_of(0, &Recipients::One(name(1)));
     assert_eq!(net.silence(1, 0), 0);
 }
 
 #[test]
-fn a_heartbeat_goes_with_no_body_of_another_life_and_no_life_is_too_large() {
+fn rejects_mismatched_or_out_of_range_incarnation() {
     let mut net = Net::new(2);
     net.heartbeats(5);
     let exchange = &net.hosts[0];
@@ -414,7 +416,7 @@ fn a_heartbeat_goes_with_no_body_of_another_life_and_no_life_is_too_large() {
 }
 
 #[test]
-fn another_version_reads_who_speaks_and_so_do_we() {
+fn header_is_readable_across_protocol_versions() {
     let mut net = Net::new(2);
     net.heartbeats(5);
     let (_, _, word) = &net.last[0];
@@ -429,12 +431,12 @@ fn another_version_reads_who_speaks_and_so_do_we() {
         let expected = (times == 0).then_some(other);
         assert_eq!(heard.and_then(|heard| heard.message), expected, "once");
     }
-    // A host of another version does not report what it receives, so it gets datagrams.
+    // A host with a different version does not report what it receives, so it is sent datagrams.
     assert_eq!(net.hosts[1].unreached(at(net.now)), ["h0"]);
 }
 
 #[test]
-fn rubbish_is_no_word() {
+fn ignores_malformed_messages() {
     let mut net = Net::new(2);
     net.heartbeats(5);
     let (_, _, word) = net.last[0].clone();
@@ -445,13 +447,13 @@ fn rubbish_is_no_word() {
     assert!(net.hosts[1].receive(at(net.now), Via::Frame, &[255; 64]).is_none());
 }
 
-/// Largest report that a definition allows: 256 hosts and 64 services with the longest names, 4,096 slices; each of which may be
-/// accepted, moving, ready, and relayed to any other host.
+/// Returns the largest report that a config allows: 256 hosts and 64 services with maximum-length names, and 4,096
+/// slices, each of which may be accepted, moving, ready and relayed to any other host.
 fn largest() -> Report {
     let host = |n: usize| format!("{n:0>63}");
     let service = |n: usize| format!("{n:0>32}");
     let of_all = |set: &dyn Fn(usize) -> SliceSet| (0..64).map(|n| (service(n), set(n))).collect::<Claims>();
-    // Half of all slices, chosen by hash, so that neither form of a set is short.
+    // Select half of the slices by hash, so that neither set encoding is compact.
     let half = |salt: usize| -> SliceSet {
         (0..4096u32).filter(|s| (s.wrapping_mul(2_654_435_761) >> 7) as usize % 2 == salt % 2).collect()
     };
@@ -479,14 +481,14 @@ fn largest() -> Report {
 }
 
 #[test]
-fn the_largest_report_of_the_largest_definition_goes_through_in_pieces_in_any_order() {
+fn reassembles_largest_report_from_out_of_order_fragments() {
     let mut report = largest();
     let host = report.host.clone();
     let beat = Duration::from_millis(INTERVAL_MS);
     let mut speaker = Exchange::new(&host, [1; 8], beat, at(0));
     let mut listener = Exchange::new("h1", [2; 8], beat, at(0));
     speaker.set_hosts((0..255).map(|n| format!("{n:0>63}")), beat);
-    // As many runs as there are hosts.
+    // Add one run ID per host.
     for n in 0..255u8 {
         let mut peer = Peer::new("");
         peer.run = Some([n; 8]);
@@ -497,7 +499,8 @@ fn the_largest_report_of_the_largest_definition_goes_through_in_pieces_in_any_or
     let size = speaker.body.as_ref().unwrap().bytes.len();
     println!("{size} bytes in {} pieces", words.len() - 1);
     assert!((BODY_MAX / 2..=BODY_MAX).contains(&size), "{size}");
-    // A third of the pieces is lost, the rest comes backwards; the missing ones come when the body is sent again.
+    // A third of the fragments are lost and the rest arrive in reverse order. The missing ones arrive when the body is
+    // resent.
     words.reverse();
     let hear = |listener: &mut Exchange, message: &[u8]| {
         listener.receive(at(0), Via::Datagram(&host), message).and_then(|h| h.message)
@@ -520,7 +523,7 @@ fn the_largest_report_of_the_largest_definition_goes_through_in_pieces_in_any_or
 }
 
 #[test]
-fn of_a_piece_that_is_none_nothing_is_kept() {
+fn discards_invalid_fragments() {
     let stamp = Stamp { incarnation: 1, seq: 1 };
     let mut slot = None;
     for piece in [&[0, 0, 255, 255][..], &[1, 0, 1, 0], &[0, 0, 0, 0], &[0, 0]] {
@@ -540,11 +543,11 @@ fn of_a_piece_that_is_none_nothing_is_kept() {
     assert_eq!(rest, [bytes]);
 }
 
-/// The others have seen one heartbeat of a host, which died before they believed it. Then its clock went back.
+/// The peers saw one heartbeat from a host, which failed before they trusted it. Its clock then jumped backwards.
 #[test]
-fn a_host_learns_its_former_incarnation_though_nobody_had_believed_it() {
+fn host_learns_previous_incarnation_that_peers_never_trusted() {
     let mut net = Net::new(3);
-    // Datagrams would prove that the heartbeat is recent.
+    // Block datagrams, which would prove that the heartbeat is recent.
     net.datagrams_cut.extend([(0, 1), (0, 2)]);
     net.heartbeat_of(0, &Recipients::All);
     net.datagrams_cut.clear();
@@ -554,9 +557,10 @@ fn a_host_learns_its_former_incarnation_though_nobody_had_believed_it() {
     assert_eq!(told, Some(Stamp { incarnation: 1000, seq: 0 }));
 }
 
-/// The host ran another release before its clock went back. A late message of that time arrives when the others believe it again.
+/// The host ran a different release before its clock jumped backwards. A delayed message from that time arrives after
+/// its peers have started trusting it again.
 #[test]
-fn a_host_learns_its_former_incarnation_from_a_late_message_of_another_protocol() {
+fn host_learns_previous_incarnation_from_delayed_other_version_message() {
     let mut net = Net::new(2);
     net.heartbeats(4);
     let stamp = Stamp { incarnation: 2000, seq: 50 };

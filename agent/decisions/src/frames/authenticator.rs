@@ -1,27 +1,28 @@
-//! A message as a broadcast frame: its authentication, and the mark of its cluster.
+//! Wraps a message in a broadcast frame with an authentication tag and a cluster mark.
 //!
-//! A frame is `broadcast | own MAC | 0x88b5 | length (2, big endian) | authentication (16) | content | mark`; the ethertype is
-//! IEEE 802's first for local experiments. The authentication is keyed BLAKE3 over the content, with a key derived from the
-//! secret for this purpose.
+//! The frame layout is `broadcast | own MAC | 0x88b5 | length (2, big endian) | authentication (16) | content | mark`.
+//! The EtherType is the first one that IEEE 802 reserves for local experiments. The authentication tag is a keyed
+//! BLAKE3 hash of the content, using a dedicated key derived from the secret.
 //!
-//! A cluster is its name and its secret: `/etc/onemac` is copied for a test cluster, secret and host names included. So the mark
-//! is `"1mac" | MAC (16)` over the authentication, with a key derived from both. Release 0.1 has no marks, and takes this one for
-//! padding.
+//! A cluster is identified by both its name and its secret, because a test cluster may be created by copying
+//! `/etc/onemac`, including the secret and the host names. The mark is therefore `"1mac" | MAC (16)`, where the MAC
+//! covers the authentication tag and uses a key derived from both. Release 0.1 does not use marks and treats this one
+//! as padding.
 
-/// Key for datagrams, from which those for frames are derived.
+/// The key for datagrams, from which the keys for frames are derived.
 pub type Key = [u8; 32];
 
-/// First bytes of a keyed BLAKE3, which authenticate a datagram or a frame.
+/// A message authentication code for a datagram or frame, made of the first bytes of a keyed BLAKE3 hash.
 pub type Mac = [u8; 16];
 
-/// Returns the MAC of a hash.
+/// Truncates a hash to a MAC.
 pub fn mac(hash: &blake3::Hash) -> Mac {
     let mut mac = Mac::default();
     mac.copy_from_slice(&hash.as_bytes()[..16]);
     mac
 }
 
-/// Whether a MAC is the expected one. The comparison takes the same time wherever they differ, as that of BLAKE3's hashes does.
+/// Returns whether a MAC has the expected value, using BLAKE3's constant-time hash comparison.
 pub fn is_authentic(expected: Mac, found: Mac) -> bool {
     let padded = |mac: Mac| {
         let mut hash = [0; 32];
@@ -31,31 +32,31 @@ pub fn is_authentic(expected: Mac, found: Mac) -> bool {
     padded(expected) == padded(found)
 }
 
-/// Ethertype of the frames. IEEE Std 802, 9.2.3: "Local Experimental Ethertype 1".
+/// The EtherType of the frames: "Local Experimental Ethertype 1" in IEEE Std 802, 9.2.3.
 pub const ETHERTYPE: u16 = 0x88b5;
 const HEADER: usize = 14 + 2 + 16;
 const MARK: [u8; 4] = *b"1mac";
 
-/// Result of checking a frame.
+/// The result of verifying a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verified<'a> {
-    /// A frame of this cluster.
+    /// A frame from this cluster.
     Ours(&'a [u8]),
-    /// A frame with our secret but no mark: from a host of release 0.1.
+    /// A frame with our secret but no mark, sent by a host running release 0.1.
     Unmarked(&'a [u8]),
-    /// A frame with our secret, for a cluster of another name.
+    /// A frame with our secret from a cluster with a different name.
     Elsewhere(&'a [u8]),
-    /// A frame without our secret.
+    /// A frame that was not authenticated with our secret.
     Forged,
 }
 
-/// Makes and verifies the frames of one cluster.
+/// Builds and verifies the frames of one cluster.
 #[derive(Clone)]
 pub struct FrameAuthenticator {
     cluster: String,
-    /// Keys derived from each secret, for the authentication and for the mark.
+    /// The authentication key and the mark key derived from each secret.
     keys: Vec<[[u8; 32]; 2]>,
-    /// MAC address of this host, the source of its frames.
+    /// This host's MAC address, used as the source of its frames.
     pub mac: [u8; 6],
 }
 
@@ -77,7 +78,7 @@ impl FrameAuthenticator {
         self.keys = keys.iter().map(derived).collect();
     }
 
-    /// Makes a frame under each secret.
+    /// Builds one frame for each secret.
     pub fn sign(&self, message: &[u8]) -> Vec<Vec<u8>> {
         self.keys.iter().map(|keys| self.frame(keys, message)).collect()
     }
@@ -96,7 +97,7 @@ impl FrameAuthenticator {
         frame
     }
 
-    /// Checks a frame and returns its content.
+    /// Verifies a frame and returns its content.
     pub fn verify<'a>(&self, frame: &'a [u8]) -> Verified<'a> {
         let Some(content) = content(frame) else { return Verified::Forged };
         let Some(found) = frame.get(16..HEADER).and_then(|found| Mac::try_from(found).ok()) else {
@@ -116,7 +117,8 @@ impl FrameAuthenticator {
     }
 }
 
-/// Returns the content of a frame of this kind, authentic or not. Short frames come padded.
+/// Returns the content of an onemac frame without authenticating it. Short frames arrive with padding, which is
+/// ignored.
 pub fn content(frame: &[u8]) -> Option<&[u8]> {
     if frame.get(12..14)? != ETHERTYPE.to_be_bytes() {
         return None;
@@ -144,7 +146,7 @@ mod tests {
     const OURS: Verified = Verified::Ours(b"message");
 
     #[test]
-    fn while_the_secret_changes_frames_of_both_are_opened() {
+    fn accepts_both_secrets_during_rotation() {
         let [mut old, both, new] = [&[1][..], &[2, 1], &[2]].map(authenticator);
         for authenticator in [&old, &new] {
             assert_eq!(both.verify(&authenticator.sign(b"message")[0]), OURS);
@@ -156,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn only_our_frames_are_opened_padded_or_not() {
+    fn accepts_only_our_frames_with_or_without_padding() {
         let ours = authenticator(&[1]);
         let mut frame = ours.sign(b"message").remove(0);
         assert_eq!(frame[..14], [255, 255, 255, 255, 255, 255, 2, 0, 0, 0, 0, 1, 0x88, 0xb5]);
@@ -164,22 +166,22 @@ mod tests {
         assert_eq!(authenticator(&[2]).verify(&frame), Verified::Forged, "another secret");
         frame.resize(60, 0);
         assert_eq!(ours.verify(&frame), OURS);
-        // A frame with the largest content fits where a datagram does, in an MTU of 1280.
+        // Like a datagram, a frame with the maximum content fits in an MTU of 1280.
         assert!(ours.sign(&[0; CONTENT_MAX])[0].len() <= 14 + 1280);
     }
 
-    /// `/etc/onemac` was copied, and the copy has another name.
+    /// `/etc/onemac` was copied, and the copy was given a different cluster name.
     #[test]
-    fn a_cluster_of_another_name_with_the_same_secret_is_elsewhere() {
+    fn detects_other_cluster_with_same_secret() {
         let copy = FrameAuthenticator::new("test", &[key(1)], MAC);
         let frame = copy.sign(b"message").remove(0);
         assert_eq!(authenticator(&[1]).verify(&frame), Verified::Elsewhere(b"message"));
         assert_eq!(copy.verify(&frame), OURS);
     }
 
-    /// A frame of release 0.1 ends with the content, or with padding by the card.
+    /// A frame from release 0.1 ends with the content, or with padding added by the NIC.
     #[test]
-    fn frames_of_release_0_1_are_known_by_having_no_mark() {
+    fn release_0_1_frames_are_unmarked() {
         let ours = authenticator(&[1]);
         let mut frame = ours.sign(b"message").remove(0);
         frame.truncate(HEADER + 7);
@@ -189,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_bit_is_noticed() {
+    fn detects_every_bit_flip() {
         let ours = authenticator(&[1]);
         let frame = ours.sign(b"message").remove(0);
         // Destination and source are not authenticated.

@@ -1,15 +1,15 @@
-//! Exchange over cut links: by datagrams, or through other hosts.
+//! Tests for exchanging messages despite failed links, using datagrams or relays.
 
 use super::*;
 
 #[test]
-fn with_one_link_of_three_cut_for_good_each_hears_the_other_by_the_third() {
+fn third_host_relays_around_failed_link() {
     let mut net = Net::new(3);
     net.heartbeats(20);
     net.cut(0, 1);
     for beat in 1..50 {
         net.heartbeat();
-        // The acknowledgements, too, are fresh: half a lease old at most.
+        // The acknowledgements are also fresh, at most half a lease old.
         net.ensure_all_heard(if beat < 6 { 400 } else { 100 });
         let answer = net.heard[0][&name(1)].0.acknowledged.unwrap().seq;
         assert!(net.reports[0].stamp.seq - answer <= 5, "beat {beat}");
@@ -21,7 +21,7 @@ fn with_one_link_of_three_cut_for_good_each_hears_the_other_by_the_third() {
 }
 
 #[test]
-fn who_starts_while_a_link_is_cut_is_heard_by_way_of_others() {
+fn host_starting_with_failed_link_is_reached_through_relays() {
     let mut net = Net::new(4);
     net.cut(0, 1);
     net.heartbeats(15);
@@ -29,7 +29,7 @@ fn who_starts_while_a_link_is_cut_is_heard_by_way_of_others() {
 }
 
 #[test]
-fn of_a_row_of_hosts_the_last_hears_the_first() {
+fn relays_along_chain_of_hosts() {
     let mut net = Net::new(4);
     for (a, b) in [(0, 2), (0, 3), (1, 3)] {
         net.cut(a, b);
@@ -39,7 +39,7 @@ fn of_a_row_of_hosts_the_last_hears_the_first() {
 }
 
 #[test]
-fn whoever_hears_only_one_of_two_networks_misses_nothing() {
+fn one_working_network_is_sufficient() {
     for frames in [true, false] {
         let mut net = Net::new(5);
         net.heartbeats(20);
@@ -51,7 +51,7 @@ fn whoever_hears_only_one_of_two_networks_misses_nothing() {
             net.heartbeat();
             net.ensure_all_heard(if beat < 5 { 300 } else { 0 });
         }
-        // A host that starts meanwhile misses nothing either.
+        // A host that starts in the meantime also receives everything.
         net.hosts[0] = net.start(0, 77, 5);
         net.reports[0].stamp = Stamp { incarnation: 2000, seq: 0 };
         net.reports[0].heard.clear();
@@ -62,9 +62,9 @@ fn whoever_hears_only_one_of_two_networks_misses_nothing() {
     }
 }
 
-/// Without this host's acknowledgements the leases of those that it misses would end.
+/// Without this host's acknowledgements, the leases of the hosts that it cannot hear would expire.
 #[test]
-fn a_host_that_misses_most_of_many_others_hears_them_by_way_of_the_rest() {
+fn host_cut_off_from_most_peers_receives_through_relays() {
     let mut net = Net::new(20);
     net.heartbeats(20);
     for other in 1..=12 {
@@ -76,7 +76,7 @@ fn a_host_that_misses_most_of_many_others_hears_them_by_way_of_the_rest() {
 }
 
 #[test]
-fn dead_hosts_keep_nobody_from_relaying() {
+fn down_hosts_do_not_prevent_relaying() {
     let mut net = Net::new(20);
     net.cut(0, 1);
     net.heartbeats(20);
@@ -87,9 +87,9 @@ fn dead_hosts_keep_nobody_from_relaying() {
     assert_eq!((net.silence(0, 1), net.silence(1, 0)), (0, 0));
 }
 
-/// As in a common start, or when all hosts are overloaded.
+/// This happens when all hosts start together or are overloaded.
 #[test]
-fn nobody_relays_while_most_hosts_miss_many_others() {
+fn no_relaying_during_widespread_message_loss() {
     let mut net = Net::new(20);
     net.heartbeats(20);
     for one in 0..9 {
@@ -102,15 +102,16 @@ fn nobody_relays_while_most_hosts_miss_many_others() {
     assert!(!net.last.iter().any(is_relayed));
 }
 
-/// A storm control may do that, for instance. Then each host has less than a lease to find all others.
+/// Storm control on a switch can cause this, for example. Each host then has less than one lease to reach all of its
+/// peers.
 #[test]
-fn where_broadcasts_do_not_arrive_any_more_many_hosts_go_on_by_datagrams() {
+fn large_cluster_falls_back_to_datagrams_when_broadcasts_fail() {
     for trunk_alone in [false, true] {
         let mut net = Net::new(40);
         net.heartbeats(10);
         let pairs = (0..40).flat_map(|from| (0..40).map(move |to| (from, to)));
         net.frames_cut = pairs.filter(|&(from, to)| !trunk_alone || (from < 20) != (to < 20)).collect();
-        // A new body that none of the hosts behind the cut has received.
+        // Create a new body that no host behind the failed link has received.
         net.reports[0].weight = 7;
         for _ in 0..10 {
             net.heartbeat();
@@ -120,9 +121,10 @@ fn where_broadcasts_do_not_arrive_any_more_many_hosts_go_on_by_datagrams() {
     }
 }
 
-/// If the host relayed only some messages, hosts whose messages are lost would still count for others, and acknowledge none.
+/// If the host relayed only some messages, hosts whose messages are lost would still limit their peers' leases without
+/// acknowledging them.
 #[test]
-fn the_only_host_that_hears_two_sides_relays_everything_between_them() {
+fn only_host_bridging_a_partition_relays_all_messages() {
     let mut net = Net::new(20);
     for one in 0..12 {
         (12..19).for_each(|other| net.cut(one, other));
@@ -131,9 +133,9 @@ fn the_only_host_that_hears_two_sides_relays_everything_between_them() {
     net.ensure_all_heard(200);
 }
 
-/// Missing messages may wait in its sockets, and unicasts would make it later.
+/// The missing messages may be queued in its sockets, and sending unicasts would delay it further.
 #[test]
-fn who_is_late_itself_asks_nobody_to_pass_on_words_and_passes_on_none() {
+fn stalled_host_neither_requests_nor_provides_relays() {
     let mut net = Net::new(3);
     net.heartbeats(20);
     net.cut(0, 1);
@@ -150,9 +152,9 @@ fn who_is_late_itself_asks_nobody_to_pass_on_words_and_passes_on_none() {
     net.ensure_all_heard(100);
 }
 
-/// All hosts of a machine that is overloaded are late, and each datagram would make them later.
+/// On an overloaded machine all hosts are late, and every datagram would delay them further.
 #[test]
-fn a_late_host_of_many_sends_no_datagram_to_each_unless_broadcasts_are_lost() {
+fn stalled_host_in_large_cluster_limits_datagrams_unless_broadcasts_fail() {
     for broadcasts_pass in [true, false] {
         let mut net = Net::new(20);
         if !broadcasts_pass {
@@ -172,9 +174,9 @@ fn a_late_host_of_many_sends_no_datagram_to_each_unless_broadcasts_are_lost() {
     }
 }
 
-/// While many hosts join, each body is soon replaced, and a busy host misses one after the other.
+/// While many hosts are joining, bodies are replaced quickly, so a busy host can miss several in a row.
 #[test]
-fn a_host_that_misses_ever_new_bodies_of_many_is_not_taken_for_narrow() {
+fn rapidly_changing_bodies_do_not_trigger_small_mtu_fallback() {
     let mut net = Net::new(20);
     net.heartbeats(20);
     net.narrow = Some((2, 500));
@@ -188,9 +190,9 @@ fn a_host_that_misses_ever_new_bodies_of_many_is_not_taken_for_narrow() {
     assert_eq!(net.hosts[0].narrow(at(net.now)).collect::<Vec<_>>(), ["h2"], "it misses one that stays");
 }
 
-/// A report with a third of 1,024 slices for eight services takes more than one small message.
+/// A report with a third of 1,024 slices for each of eight services does not fit in one small message.
 #[test]
-fn a_host_that_no_large_message_reaches_hears_every_change() {
+fn host_with_small_mtu_receives_every_change() {
     let mut net = Net::new(4);
     net.heartbeats(20);
     net.narrow = Some((2, 500));
@@ -208,9 +210,9 @@ fn a_host_that_no_large_message_reaches_hears_every_change() {
     assert_eq!(narrow, ["h2"]);
 }
 
-/// The new agent would wait an expiry for the host that has left, and take no slices meanwhile.
+/// Otherwise the new agent would wait an expiry period for the departed host, and acquire no slices in the meantime.
 #[test]
-fn an_agent_that_was_being_replaced_gets_the_last_message_of_a_host_that_has_left() {
+fn restarted_agent_receives_final_message_of_departed_host() {
     let mut net = Net::new(3);
     net.heartbeats(20);
     net.reports[2].state = HostState::Left;
