@@ -1,4 +1,4 @@
-//! One try of one check.
+//! Runs a single attempt of a health check.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -14,26 +14,27 @@ use crate::failure::Failure;
 use crate::feedback::percentage;
 use crate::{dns, http, smtp, tls, udp};
 
-/// Addresses and time limit of a check.
+/// The addresses and timeout of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// All addresses are tried at the same time; a command gets the first.
+    /// The addresses to check, which are all tried concurrently. A command only receives the first one.
     pub addresses: Vec<IpAddr>,
-    /// Whether the addresses are another machine's, such as a real server's. Otherwise a try fails while they are not on this
-    /// host.
+    /// Whether the addresses belong to another machine, such as a real server. If not, an attempt fails while they are
+    /// not on this host.
     pub elsewhere: bool,
-    /// The port; a command gets it too.
+    /// The port to check. It is also passed to a command.
     pub port: u16,
-    /// The service's protocols; a check of type `dns` asks over each of them, `udp` over UDP, all others speak TCP.
+    /// The service's protocols. A `dns` check sends a query over each of them, a `udp` check uses UDP, and all other
+    /// checks use TCP.
     pub protocols: Vec<Protocol>,
-    /// Time limit for the whole try.
+    /// Timeout for the whole attempt.
     pub timeout: Duration,
-    /// The directory that a relative `ca` starts from.
+    /// The directory against which a relative `ca` path is resolved.
     pub base: PathBuf,
 }
 
 impl Target {
-    /// All addresses and protocols that one try reaches.
+    /// Returns every combination of address and protocol that one attempt checks.
     fn places(&self, kind: &CheckKind) -> Vec<(SocketAddr, Protocol)> {
         let protocols = match kind {
             CheckKind::Exec { .. } => &[][..],
@@ -47,47 +48,49 @@ impl Target {
     }
 }
 
-/// Tries a check once.
+/// Runs a check once.
 ///
 /// # Errors
-/// The [`Failure`] of the first place of [`Target::addresses`] that failed.
+/// Returns the [`Failure`] of the first endpoint in [`Target::addresses`] that failed.
 pub async fn try_once(check: &CheckKind, target: &Target) -> Result<(), Failure> {
     Trier::new(check.clone(), target.clone()).try_once().await
 }
 
-/// A check that is tried again and again, one try at a time.
+/// A check that is run repeatedly, one attempt at a time.
 #[derive(Debug)]
 pub struct Trier {
     kind: CheckKind,
     target: Target,
-    /// A command that was killed and may not have ended yet.
+    /// A command that was killed but may not have exited yet.
     lingering: Option<Running>,
     percentage: Option<u8>,
 }
 
 impl Trier {
-    /// A check that was not tried yet.
+    /// Creates a check that has not been run yet.
     #[must_use]
     pub fn new(kind: CheckKind, target: Target) -> Self {
         Trier { kind, target, lingering: None, percentage: None }
     }
 
-    /// Maximum number of sockets of a try; 0 for a command.
+    /// Returns the maximum number of sockets that an attempt uses, or 0 for a command.
     pub(crate) fn sockets(&self) -> usize {
         self.target.places(&self.kind).len()
     }
 
-    /// The percentage with which the last answer began, the least of several: the load that a real server reports. `None`
-    /// if the answer began with something else, or the try failed.
+    /// Returns the load that a real server reported as a percentage at the start of its last response. If there were
+    /// several responses, the lowest value is used. Returns `None` if the response started with something else or the
+    /// attempt failed.
     #[must_use]
     pub fn percentage(&self) -> Option<u8> {
         self.percentage
     }
 
-    /// Tries once, within the timeout. A dropped try ends the commands and connections that it has started.
+    /// Runs one attempt within the timeout. Dropping the future kills any commands and closes any connections that it
+    /// has started.
     ///
     /// # Errors
-    /// The [`Failure`] of the first place of [`Target::addresses`] that failed.
+    /// Returns the [`Failure`] of the first endpoint in [`Target::addresses`] that failed.
     pub async fn try_once(&mut self) -> Result<(), Failure> {
         let clock = Clock::start(self.target.timeout);
         self.percentage = None;

@@ -1,4 +1,4 @@
-//! One datagram, and the answer to it or none.
+//! Sends a UDP datagram and validates the response, if one is expected.
 
 use onemac_config::Bytes;
 use tokio::net::UdpSocket;
@@ -7,12 +7,12 @@ use crate::bounded::Ends;
 use crate::clock::Clock;
 use crate::failure::io_text;
 
-/// Sends a datagram. With `reply` an answer must come that begins so; else only no error message may come, such as that of
-/// a closed port.
+/// Sends a datagram. If `reply` is given, a response that starts with those bytes is required. Otherwise the check only
+/// fails on an ICMP error, such as port unreachable.
 pub(crate) async fn ask(ends: Ends, send: &Bytes, reply: Option<&Bytes>, clock: Clock) -> Result<(), String> {
     let asking = async {
         let socket = UdpSocket::bind(ends.from).await?;
-        // The kernel reports error messages to a connected socket.
+        // The kernel reports ICMP errors to connected sockets.
         socket.connect(ends.to).await?;
         if socket.local_addr().ok() == Some(ends.to) {
             return Err(std::io::ErrorKind::ConnectionRefused.into());

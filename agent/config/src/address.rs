@@ -1,8 +1,8 @@
-//! Addresses that are valid but unusable.
+//! Detects IP addresses that are syntactically valid but unusable.
 
 use std::net::{IpAddr, Ipv4Addr};
 
-/// Reason why other machines cannot reach a host by this address, or `None`.
+/// Returns the reason why other machines cannot reach a host at this address, or `None` if they can.
 #[must_use]
 pub fn fault(address: IpAddr) -> Option<&'static str> {
     unusable(address).or_else(|| {
@@ -16,8 +16,9 @@ pub fn fault(address: IpAddr) -> Option<&'static str> {
     })
 }
 
-/// As [`fault`], for an address that may be loopback (all agents on one machine, for a try) or IPv4 link-local (a cable between
-/// two hosts). IPv6 link-local needs a device name that differs per host.
+/// Like [`fault`], but allows loopback addresses (for testing with all agents on one machine) and IPv4 link-local
+/// addresses (for a direct cable between two hosts). IPv6 link-local addresses are rejected because they need an
+/// interface name, which differs between hosts.
 pub(crate) fn gossip_fault(address: IpAddr) -> Option<&'static str> {
     unusable(address).or_else(|| {
         (address.is_ipv6() && is_link_local(address))
@@ -47,12 +48,12 @@ fn is_link_local(address: IpAddr) -> bool {
     }
 }
 
-/// Name of the address family.
+/// Returns the name of the address family.
 pub(crate) const fn family(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "IPv4" } else { "IPv6" }
 }
 
-/// Length of an address in bits, which is also the length of a host prefix.
+/// Returns the length of an address in bits, which is also the length of a host prefix.
 pub(crate) const fn bits(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }

@@ -1,12 +1,12 @@
-//! Bytes of a datagram in hexadecimal digits.
+//! Datagram contents written as hexadecimal digits.
 
 use std::fmt;
 
-/// Bytes, in which some half bytes may have any value.
+/// A byte pattern in which individual nibbles may be wildcards.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Bytes(Vec<Byte>);
 
-/// The value of a byte, and the bits of it that count.
+/// The value of a byte and a mask of its significant bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Byte {
     value: u8,
@@ -14,7 +14,8 @@ struct Byte {
 }
 
 impl Bytes {
-    /// Reads pairs of digits, with blanks between them if you like; a digit that stands alone is a byte. `x` is any digit.
+    /// Parses pairs of hex digits, optionally separated by whitespace. An unpaired digit is a whole byte, and `x`
+    /// matches any digit.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut bytes = Vec::new();
@@ -36,25 +37,25 @@ impl Bytes {
         Some(Bytes(bytes))
     }
 
-    /// Number of bytes.
+    /// Returns the number of bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the pattern is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The bytes themselves; `None` if some may have any value.
+    /// Returns the literal bytes, or `None` if the pattern contains wildcards.
     #[must_use]
     pub fn exact(&self) -> Option<Vec<u8>> {
         self.0.iter().map(|byte| (byte.mask == 0xff).then_some(byte.value)).collect()
     }
 
-    /// Whether these bytes and the data agree, as far as both go.
+    /// Returns whether the pattern matches `data`, up to the length of the shorter one.
     #[must_use]
     pub fn agree_with(&self, data: &[u8]) -> bool {
         self.0.iter().zip(data).all(|(byte, found)| (byte.value ^ found) & byte.mask == 0)
@@ -86,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digits_are_read_as_keepalived_reads_them() {
+    fn parses_hex_like_keepalived() {
         let bytes = Bytes::parse("Ab12f 3 456 546443123").unwrap();
         assert_eq!(bytes.to_string(), "ab120f0345065464431203");
         assert_eq!(bytes.exact().unwrap().len(), bytes.len());
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn some_half_bytes_may_be_anything() {
+    fn supports_wildcard_nibbles() {
         let bytes = Bytes::parse("1x X2 x").unwrap();
         assert_eq!((bytes.to_string().as_str(), bytes.exact()), ("1xx20x", None));
         assert!(bytes.agree_with(&[0x1f, 0xf2, 0x05, 9]) && bytes.agree_with(&[0x10]));

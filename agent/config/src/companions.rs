@@ -1,5 +1,7 @@
-//! Ports whose clients also need other ports or protocols, which another service, and so another host, has by a definition that
-//! does not keep the two together.
+//! Detects services whose clients also need other ports or protocols.
+//!
+//! If the configuration does not keep that traffic together with the service, it belongs to a different service and may
+//! go to a different host.
 
 use std::fmt;
 
@@ -11,9 +13,9 @@ use crate::model::{Definition, PortRange, Service};
 pub struct Companion {
     /// Name of the service.
     pub service: String,
-    /// One sentence: the ports or protocols that its clients also need, and the service that has them.
+    /// A sentence that names the additional ports or protocols and the service that they belong to.
     pub why: String,
-    /// Keys to write in the definition.
+    /// The suggested change to the config file.
     pub advice: String,
 }
 
@@ -26,9 +28,9 @@ struct Program {
 }
 
 enum Need {
-    /// Ports that are chosen anew for each session.
+    /// Ports that are chosen dynamically for each session.
     Ports(&'static str, Protocol),
-    /// Packets without ports.
+    /// A protocol that has no ports.
     Tunnel(Portless),
 }
 
@@ -58,8 +60,8 @@ impl fmt::Display for Companion {
 }
 
 impl Definition {
-    /// The services whose clients most likely have another host for the other ports or protocols that they need. At most one
-    /// sentence for each.
+    /// Returns the services whose clients are likely to reach a different host for the other ports or protocols that
+    /// they need. There is at most one entry per service.
     #[must_use]
     pub fn companions(&self) -> Vec<Companion> {
         if self.hosts.len() < 2 {
@@ -97,7 +99,7 @@ impl Definition {
             None => return None,
         };
         let name = &service.name;
-        // `default` then goes to the one host of that service.
+        // This sends `default` traffic to the single host that serves this service.
         let advice = match (program, service.mode) {
             (_, Mode::Single) => {
                 let track = if service.track == Track::Sessions { ", track: sessions" } else { "" };
@@ -112,7 +114,7 @@ impl Definition {
         serves.then(|| Companion { service: name.clone(), why, advice })
     }
 
-    /// Whether each client has the same host for this service and for `default`.
+    /// Returns whether every client reaches the same host for this service as for `default`.
     fn goes_with_rest(&self, service: &Service) -> bool {
         let usual = Service::default();
         let rest = self.service(&usual.name).unwrap_or(&usual);
@@ -122,12 +124,13 @@ impl Definition {
             || service.hosts.len() == 1 && service.hosts == rest.hosts
     }
 
-    /// The service, and those that share its hosts.
+    /// Returns the service and all services that share its host assignment.
     fn together(&self, service: &Service) -> impl Iterator<Item = &Service> {
         self.services.iter().filter(|other| leader(other) == leader(service))
     }
 
-    /// Whether the service, or one that shares its hosts, has ports of that protocol for more than well-known programs.
+    /// Returns whether the service, or one that shares its host assignment, covers ports of this protocol other than
+    /// the well-known ones.
     fn has_free_ports(&self, service: &Service, protocol: Protocol) -> bool {
         let mut ports = self
             .together(service)
@@ -139,7 +142,7 @@ impl Definition {
     }
 }
 
-/// Name of the service that determines the hosts of this one.
+/// Returns the name of the service that determines this service's host assignment.
 fn leader(service: &Service) -> &str {
     service.follows.as_ref().unwrap_or(&service.name)
 }

@@ -52,7 +52,7 @@ fn cached(cache: &Cache, read: fn() -> Result<Vec<Vec<u8>>, String>) -> Result<S
         return Ok(cached.context.clone());
     }
     let roots = read()?;
-    // Parsing them all delays every running check, so do it only when they have changed.
+    // Parsing all the certificates delays every running check, so only do it when they have changed.
     let context = match cache.take().filter(|cached| cached.roots == roots) {
         Some(cached) => cached.context,
         None => context(roots.iter().filter_map(|der| X509::from_der(der).ok()).collect())

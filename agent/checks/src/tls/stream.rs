@@ -1,7 +1,7 @@
-//! An established TLS connection whose errors are readable.
+//! An established TLS connection with readable error messages.
 //!
-//! In TLS 1.3 the client finishes its handshake before the server has seen the client certificate, so a rejection only arrives
-//! afterwards, as an alert.
+//! In TLS 1.3 the client finishes its handshake before the server has seen the client certificate, so a rejection only
+//! arrives afterwards, as an alert.
 
 use std::io;
 use std::pin::Pin;
@@ -29,7 +29,7 @@ impl TlsStream {
     /// Closes a connection on which nothing was sent. Fails if the server then rejects the client certificate.
     pub(crate) async fn close(mut self, clock: Clock) -> Result<(), String> {
         let is_undecided = self.has_client_cert && self.inner.ssl().version2() == Some(SslVersion::TLS1_3);
-        // The server may have closed its end already, which is no failure.
+        // It is not a failure if the server has already closed its end.
         let _ = clock.step("no TLS shutdown", self.inner.shutdown()).await;
         if !is_undecided {
             return Ok(());
@@ -69,7 +69,8 @@ impl AsyncRead for TlsStream {
 impl AsyncWrite for TlsStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         match ready!(Pin::new(&mut self.inner).poll_write(cx, buf)) {
-            // The server has reset the connection. Pretend success, so that the caller goes on to read the alert that says why.
+            // The server has reset the connection. Report success anyway, so that the caller proceeds to read the alert
+            // with the reason.
             Err(error)
                 if matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe) =>
             {

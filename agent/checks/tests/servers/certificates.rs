@@ -1,4 +1,4 @@
-//! Certificates of a small authority, and a TLS server that shows them.
+//! A minimal certificate authority for tests, and a TLS server that presents its certificates.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use tokio_rustls::server::TlsStream;
 
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    /// The authority's own certificate, as a file that is deleted with this value.
+    /// The authority's own certificate, in a file that is deleted when this value is dropped.
     pub file: File,
 }
 
@@ -30,7 +30,7 @@ impl Authority {
         Authority { issuer: Issuer::new(params, key), file }
     }
 
-    /// A server with a certificate for these names.
+    /// Returns a server with a certificate for these names.
     pub fn server(&self, names: &[&str]) -> TlsAcceptor {
         self.changed_server(names, |_| ())
     }
@@ -50,7 +50,8 @@ impl Authority {
     }
 }
 
-/// A server with a self-signed certificate, and that certificate. With `is_ca` it is as `openssl req -x509` makes it.
+/// Returns a server with a self-signed certificate, together with that certificate. With `is_ca`, the certificate
+/// resembles one created by `openssl req -x509`.
 pub fn self_signed_server(names: &[&str], is_ca: bool) -> (TlsAcceptor, File) {
     let key = KeyPair::generate().unwrap();
     let mut params = params(names);
@@ -72,7 +73,7 @@ fn acceptor(certificate: &CertificateDer<'static>, key: &KeyPair) -> TlsAcceptor
     TlsAcceptor::from(Arc::new(builder.with_single_cert(vec![certificate.clone()], key).unwrap()))
 }
 
-/// Serves each TLS connection with `each`; returns the port.
+/// Handles each TLS connection with `each`, and returns the listening port.
 pub async fn serve<F, Each>(acceptor: TlsAcceptor, each: F) -> u16
 where
     F: Fn(TlsStream<TcpStream>) -> Each + Clone + Send + 'static,

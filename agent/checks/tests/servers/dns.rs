@@ -29,7 +29,7 @@ fn target(port: u16, protocols: &[Protocol], timeout: Duration) -> Target {
     }
 }
 
-/// A correct answer with this address.
+/// Builds a valid response that contains this address.
 fn answer(question: &Message, address: A) -> Message {
     let mut answer = Message::response(question.metadata.id, OpCode::Query);
     answer.metadata.authoritative = true;
@@ -38,7 +38,7 @@ fn answer(question: &Message, address: A) -> Message {
     answer
 }
 
-/// A server's answers to a query, in this order.
+/// Returns the messages that a server sends in response to a query, in order.
 type Answers = fn(&Message) -> Vec<Vec<u8>>;
 
 fn right(question: &Message) -> Vec<Vec<u8>> {
@@ -74,7 +74,8 @@ async fn serve_tcp(answers: Answers) -> u16 {
     .await
 }
 
-/// The check's failure text for a server with these answers, the same over both protocols; "" for a success.
+/// Runs the check against a server that sends these responses, and asserts that the result is the same over UDP and
+/// TCP. Returns the failure message, or an empty string on success.
 async fn said(check: &CheckKind, answers: Answers, timeout: Duration) -> String {
     let udp = try_once(check, &target(serve_udp(0, answers).await, &[Protocol::Udp], timeout)).await;
     let tcp = try_once(check, &target(serve_tcp(answers).await, &[Protocol::Tcp], timeout)).await;
@@ -87,13 +88,13 @@ async fn said(check: &CheckKind, answers: Answers, timeout: Duration) -> String 
 }
 
 #[tokio::test]
-async fn an_answer_as_wanted_is_well() {
+async fn expected_response_is_healthy() {
     assert_eq!(said(&check(None), right, LONG).await, "");
     assert_eq!(said(&check(Some("192.0.2.7")), right, LONG).await, "");
 }
 
 #[tokio::test]
-async fn a_wrong_answer_is_told() {
+async fn reports_unexpected_answer() {
     assert_eq!(said(&check(Some("192.0.2.8")), right, LONG).await, "returned 192.0.2.7 instead of 192.0.2.8");
     let empty = |question: &Message| {
         let mut empty = answer(question, ADDRESS);
@@ -108,7 +109,7 @@ async fn a_wrong_answer_is_told() {
 }
 
 #[tokio::test]
-async fn another_response_code_is_told() {
+async fn reports_unexpected_response_code() {
     let failing = |question: &Message| {
         vec![
             Message::error_msg(question.metadata.id, OpCode::Query, ResponseCode::ServFail).to_vec().unwrap(),
@@ -124,7 +125,8 @@ async fn another_response_code_is_told() {
     assert_eq!(said(&wanted, failing, LONG).await, "");
 }
 
-/// Messages that do not answer the query: another id, another name, a query, garbage.
+/// Returns messages that do not match the query: one with a different ID, one with a different name, a query, and
+/// garbage.
 fn strangers(question: &Message) -> Vec<Vec<u8>> {
     let mut other_id = answer(question, ADDRESS);
     other_id.metadata.id ^= 1;
@@ -135,7 +137,7 @@ fn strangers(question: &Message) -> Vec<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn messages_that_do_not_answer_the_question_are_passed_over() {
+async fn ignores_unrelated_messages() {
     assert_eq!(
         said(&check(None), |question| [strangers(question), right(question)].concat(), LONG).await,
         ""
@@ -154,7 +156,7 @@ async fn messages_that_do_not_answer_the_question_are_passed_over() {
 }
 
 #[tokio::test]
-async fn a_truncated_answer_is_an_answer() {
+async fn truncated_response_is_healthy() {
     let truncated = |question: &Message| {
         let mut truncated = answer(question, ADDRESS).truncate();
         truncated.answers.clear();
@@ -166,7 +168,7 @@ async fn a_truncated_answer_is_an_answer() {
 }
 
 #[tokio::test]
-async fn a_server_that_answers_by_tcp_alone_is_ill_where_udp_is_served() {
+async fn tcp_only_server_is_unhealthy_for_udp_service() {
     let port = serve_tcp(right).await;
     let both = target(port, &[Protocol::Tcp, Protocol::Udp], LONG);
     let said = try_once(&check(None), &both).await.unwrap_err().to_string();
@@ -181,7 +183,7 @@ async fn a_server_that_answers_by_tcp_alone_is_ill_where_udp_is_served() {
 }
 
 #[tokio::test]
-async fn a_lost_datagram_is_sent_again() {
+async fn retransmits_lost_query() {
     let socket = UdpSocket::bind((HERE, 0)).await.unwrap();
     let target = target(socket.local_addr().unwrap().port(), &[Protocol::Udp], Duration::from_secs(10));
     let server = async {
@@ -200,9 +202,9 @@ async fn a_lost_datagram_is_sent_again() {
     assert_eq!(result, Ok(()));
 }
 
-/// A late answer to one try does not count for the next.
+/// A late response to one attempt must not count for the next one.
 #[tokio::test]
-async fn a_server_that_answers_too_late_is_ill_every_time() {
+async fn late_response_does_not_satisfy_next_attempt() {
     let socket = UdpSocket::bind((HERE, 0)).await.unwrap();
     let target = target(socket.local_addr().unwrap().port(), &[Protocol::Udp], SHORT);
     let mut buffer = [0; 512];
@@ -217,7 +219,7 @@ async fn a_server_that_answers_too_late_is_ill_every_time() {
     }
 }
 
-/// A non-authoritative NOERROR response without answers, with NS or SOA records in its authority section.
+/// Builds a non-authoritative NOERROR response with no answers and optional NS or SOA records in its authority section.
 fn no_answers<const RECURSIVE: bool, const HAS_NS: bool, const HAS_SOA: bool>(
     question: &Message,
 ) -> Vec<Vec<u8>> {

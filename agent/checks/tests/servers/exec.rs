@@ -18,18 +18,18 @@ fn target(timeout: Duration) -> Target {
     Target { addresses: vec![], elsewhere: false, port: 0, protocols: vec![], timeout, base: PathBuf::new() }
 }
 
-/// The failure text of a check by this script; "" for a success.
+/// Runs this script as a check and returns the failure message, or an empty string on success.
 async fn said(script: &str, timeout: Duration) -> String {
     let result = try_once(&exec(script, None), &target(timeout)).await;
     result.err().map(|failure| failure.to_string()).unwrap_or_default()
 }
 
-/// The last number in a script's output.
+/// Returns the last number in a script's output.
 fn last_number(said: &str) -> i32 {
     said.rsplit(' ').next().unwrap().parse().unwrap_or_else(|_| panic!("no number at the end of {said:?}"))
 }
 
-/// Waits until this process has ended; it may remain as a zombie.
+/// Waits until this process has exited. It may remain as a zombie.
 async fn wait_for_the_end_of(process: i32) {
     let gone = async {
         while std::fs::read_to_string(format!("/proc/{process}/stat"))
@@ -42,7 +42,7 @@ async fn wait_for_the_end_of(process: i32) {
 }
 
 #[tokio::test]
-async fn the_status_decides_and_the_last_words_are_told() {
+async fn reports_exit_status_and_end_of_output() {
     assert_eq!(said("echo all is well", LONG).await, "");
     assert_eq!(said("exit 3", LONG).await, "exited with status 3");
     assert_eq!(said("echo out; echo error >&2; exit 2", LONG).await, "exited with status 2: out error");
@@ -53,7 +53,7 @@ async fn the_status_decides_and_the_last_words_are_told() {
 }
 
 #[tokio::test]
-async fn a_command_for_a_real_server_learns_which() {
+async fn passes_real_server_address_in_environment() {
     let script = "test \"$SERVER_ADDRESS $SERVER_PORT\" = '192.0.2.21 25'";
     let server =
         Target { addresses: vec!["192.0.2.21".parse().unwrap()], elsewhere: true, port: 25, ..target(LONG) };
@@ -62,21 +62,21 @@ async fn a_command_for_a_real_server_learns_which() {
 }
 
 #[tokio::test]
-async fn a_command_that_is_not_there_is_told() {
+async fn reports_missing_command() {
     let check = CheckKind::Exec { command: vec!["/nonexistent/check".to_owned()], user: None };
     let said = try_once(&check, &target(LONG)).await.unwrap_err().to_string();
     assert!(said.contains("/nonexistent/check") && said.contains("No such file"), "{said}");
 }
 
 #[tokio::test]
-async fn an_unknown_user_is_told() {
+async fn reports_unknown_user() {
     let check = exec("true", Some("no-such-user"));
     let said = try_once(&check, &target(LONG)).await.unwrap_err().to_string();
     assert!(said.starts_with("user no-such-user does not exist in /etc/passwd"), "{said}");
 }
 
 #[tokio::test]
-async fn it_runs_unprivileged_with_a_small_environment_and_nothing_else_open() {
+async fn runs_unprivileged_with_minimal_environment_and_no_inherited_files() {
     let who = said("id -un; exit 1", LONG).await;
     let rights = said("grep -e NoNewPrivs -e CapEff /proc/self/status; exit 1", LONG).await;
     if geteuid().is_root() {
@@ -96,28 +96,28 @@ async fn it_runs_unprivileged_with_a_small_environment_and_nothing_else_open() {
         said("readlink /proc/self/fd/0; pwd; exit 1", LONG).await,
         "exited with status 1: /dev/null /"
     );
-    // An open file without close-on-exec, as C libraries have them.
+    // Open a file without close-on-exec, as C libraries do.
     let _unmarked = nix::unistd::dup(std::fs::File::open("/dev/null").unwrap()).unwrap();
     // The fourth descriptor is the directory that ls reads.
     assert_eq!(said("ls /proc/self/fd; exit 1", LONG).await, "exited with status 1: 0 1 2 3");
 }
 
 #[tokio::test]
-async fn a_command_that_hangs_is_killed_at_the_timeout() {
+async fn kills_hung_command_on_timeout() {
     let hung = said("echo $$; exec sleep 1000", SHORT).await;
     assert!(hung.starts_with("did not finish within 300 ms: "), "{hung}");
     wait_for_the_end_of(last_number(&hung)).await;
 }
 
 #[tokio::test]
-async fn no_signal_that_can_be_ignored_is_used() {
+async fn kills_command_that_ignores_signals() {
     let stubborn = said("trap '' TERM INT HUP; echo $$; while :; do sleep 1; done", SHORT).await;
     assert!(stubborn.starts_with("did not finish within 300 ms: "), "{stubborn}");
     wait_for_the_end_of(last_number(&stubborn)).await;
 }
 
 #[tokio::test]
-async fn what_it_has_forked_ends_with_it() {
+async fn kills_children_when_command_exits() {
     let forked = said("sleep 1000 & echo $!; exit 1", LONG).await;
     assert!(forked.starts_with("exited with status 1: "), "{forked}");
     wait_for_the_end_of(last_number(&forked)).await;
@@ -125,7 +125,7 @@ async fn what_it_has_forked_ends_with_it() {
 }
 
 #[tokio::test]
-async fn who_leaves_the_group_and_keeps_the_output_open_is_not_waited_for() {
+async fn does_not_wait_for_detached_child_holding_output() {
     let left = said("setsid sleep 1000 & echo $!; sleep 0.2; exit 1", LONG).await;
     assert!(left.starts_with("exited with status 1: "), "{left}");
     let left = last_number(&left);
@@ -134,14 +134,14 @@ async fn who_leaves_the_group_and_keeps_the_output_open_is_not_waited_for() {
 }
 
 #[tokio::test]
-async fn a_command_that_fills_its_output_is_ended() {
+async fn kills_command_with_excessive_output() {
     let full = said("echo $$; exec yes", LONG).await;
     assert!(full.starts_with("wrote more than 1024 KiB: y y y"), "{full}");
 }
 
-/// Each process of a fork bomb is of the group, which is killed at once.
+/// All processes of a fork bomb belong to the same group, which is killed as a whole.
 #[tokio::test]
-async fn many_children_end_at_once() {
+async fn kills_all_children_on_timeout() {
     let many = said(
         "i=0; while [ $i -lt 100 ]; do i=$((i+1)); sleep 1000 & done; echo $!; wait",
         Duration::from_secs(5),
@@ -151,12 +151,13 @@ async fn many_children_end_at_once() {
     wait_for_the_end_of(last_number(&many)).await;
 }
 
-/// An argument for sleep that no other test's command has: the seconds, with this process's id as the fraction.
+/// Returns an argument for `sleep` that no other test uses, with this process's ID as the fractional part of the
+/// seconds.
 fn seconds(seconds: u32) -> String {
     format!("{seconds}.{}", std::process::id())
 }
 
-/// The id of the sleep process with this argument.
+/// Returns the ID of the `sleep` process that has this argument.
 fn sleeper(seconds: &str) -> Option<i32> {
     let processes =
         std::fs::read_dir("/proc").unwrap().filter_map(|entry| entry.ok()?.file_name().into_string().ok());
@@ -168,7 +169,7 @@ fn sleeper(seconds: &str) -> Option<i32> {
 }
 
 #[tokio::test]
-async fn a_try_that_is_dropped_ends_its_command() {
+async fn dropping_attempt_kills_command() {
     let seconds = seconds(1001);
     let check = exec(&format!("exec sleep {seconds}"), None);
     let mut running = None;
@@ -187,7 +188,7 @@ async fn a_try_that_is_dropped_ends_its_command() {
 
 /// The same happens when the agent is killed.
 #[tokio::test]
-async fn a_command_does_not_outlive_the_thread_that_started_it() {
+async fn command_does_not_outlive_parent_thread() {
     let started = std::thread::spawn(|| {
         let seconds = seconds(1002);
         let script = format!("exec sleep {seconds}");
@@ -212,9 +213,9 @@ async fn a_command_does_not_outlive_the_thread_that_started_it() {
     wait_for_the_end_of(running).await;
 }
 
-/// A fork would hold the allocator's locks, for which a thread of real-time priority then waits.
+/// A fork would hold the allocator's locks and block threads with real-time priority.
 #[tokio::test]
-async fn a_command_is_started_without_fork() {
+async fn spawns_command_without_fork() {
     static FORKS: AtomicUsize = AtomicUsize::new(0);
     extern "C" fn count() {
         FORKS.fetch_add(1, Ordering::SeqCst);
@@ -226,14 +227,14 @@ async fn a_command_is_started_without_fork() {
             child: Option<extern "C" fn()>,
         ) -> std::ffi::c_int;
     }
-    // SAFETY: as pthread_atfork(3) declares it; `count` is a function for as long as the program runs.
+    // SAFETY: the declaration matches pthread_atfork(3), and `count` remains valid for the lifetime of the process.
     assert_eq!(unsafe { pthread_atfork(Some(count), None, None) }, 0);
     assert_eq!(said("true", LONG).await, "");
     assert_eq!(FORKS.load(Ordering::SeqCst), 0);
 }
 
 #[tokio::test]
-async fn refused_signal_says_how_to_run_as_root() {
+async fn denied_signal_suggests_running_as_root() {
     // Process 1 belongs to root, and signal 0 only tests the permission.
     for script in ["kill -0 1", "kill -0 1 2>/dev/null"] {
         let said = said(script, LONG).await;

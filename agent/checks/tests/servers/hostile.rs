@@ -1,4 +1,5 @@
-//! Servers that would keep a client waiting for ever, fill its memory, or speak another protocol, with every type of check.
+//! Tests every check type against servers that stall forever, try to exhaust the client's memory, or speak the wrong
+//! protocol.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -28,7 +29,7 @@ fn http(tls: Option<TlsOptions>, body: Option<&str>) -> CheckKind {
     }
 }
 
-/// All types that expect an answer.
+/// Returns all check types that expect a response.
 fn talking() -> [CheckKind; 5] {
     let dns = CheckKind::Dns {
         query: "example.org".to_owned(),
@@ -55,14 +56,14 @@ async fn repeat(mut stream: TcpStream, first: &str, then: &str) {
 }
 
 #[tokio::test]
-async fn a_connection_is_all_that_tcp_asks_for() {
+async fn tcp_check_only_requires_a_connection() {
     assert_eq!(failure(&CheckKind::Tcp, &target(serve(listen_on).await, LONG)).await, "");
     assert_eq!(failure(&CheckKind::Tcp, &target(serve(|_| async {}).await, LONG)).await, "");
     assert_eq!(failure(&CheckKind::Tcp, &target(closed_port().await, LONG)).await, "connection refused");
 }
 
 #[tokio::test]
-async fn a_port_without_a_server_refuses_every_type() {
+async fn closed_port_fails_every_check_type() {
     for check in talking() {
         assert_eq!(
             failure(&check, &target(closed_port().await, LONG)).await,
@@ -72,9 +73,9 @@ async fn a_port_without_a_server_refuses_every_type() {
     }
 }
 
-/// Another host of the cluster would answer there.
+/// Otherwise, another host in the cluster would respond at that address.
 #[tokio::test]
-async fn an_address_that_is_not_on_this_host_is_not_asked() {
+async fn fails_if_address_is_not_local() {
     for address in ["192.0.2.1", "2001:db8::1"] {
         let elsewhere = Target {
             addresses: vec![address.parse().unwrap()],
@@ -89,7 +90,7 @@ async fn an_address_that_is_not_on_this_host_is_not_asked() {
 }
 
 #[tokio::test]
-async fn who_accepts_and_says_nothing_is_ill_at_the_timeout() {
+async fn silent_server_times_out() {
     let port = serve(listen_on).await;
     for check in talking() {
         let said = failure(&check, &target(port, SHORT)).await;
@@ -97,9 +98,9 @@ async fn who_accepts_and_says_nothing_is_ill_at_the_timeout() {
     }
 }
 
-/// The kernel completes the connections of a server that does not even accept.
+/// The kernel completes the TCP handshake even if the server never calls `accept`.
 #[tokio::test]
-async fn who_does_not_accept_is_ill_at_the_timeout() {
+async fn server_that_never_accepts_times_out() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     for check in talking() {
         let said = failure(&check, &target(listener.local_addr().unwrap().port(), SHORT)).await;
@@ -108,7 +109,7 @@ async fn who_does_not_accept_is_ill_at_the_timeout() {
 }
 
 #[tokio::test]
-async fn who_closes_at_once_is_ill() {
+async fn server_that_closes_immediately_is_unhealthy() {
     let port = serve(|_| async {}).await;
     for check in talking() {
         let said = failure(&check, &target(port, LONG)).await;
@@ -117,7 +118,7 @@ async fn who_closes_at_once_is_ill() {
 }
 
 #[tokio::test]
-async fn who_sends_garbage_is_ill_before_the_timeout() {
+async fn garbage_response_fails_before_timeout() {
     let port = serve(|stream| repeat(stream, "", "\u{1}\u{7f}garb\u{e9}age\r\n")).await;
     for check in talking() {
         let said = failure(&check, &target(port, LONG)).await;
@@ -126,9 +127,9 @@ async fn who_sends_garbage_is_ill_before_the_timeout() {
 }
 
 #[tokio::test]
-async fn who_sends_a_byte_now_and_then_is_ill_at_the_timeout() {
+async fn trickling_response_times_out() {
     async fn trickle(mut stream: TcpStream) {
-        // The beginning of a correct answer for HTTP, then filler.
+        // Send the start of a valid HTTP response, followed by filler.
         for byte in b"HTTP/1.1 200 OK\r\n".iter().chain([b'x'; 1000].iter()) {
             if stream.write_all(&[*byte]).await.is_err() {
                 return;
@@ -142,7 +143,7 @@ async fn who_sends_a_byte_now_and_then_is_ill_at_the_timeout() {
 }
 
 #[tokio::test]
-async fn a_head_without_end_is_not_read_for_ever() {
+async fn rejects_endless_headers() {
     let port = serve(|stream| repeat(stream, "HTTP/1.1 200 OK\r\n", "X-More: more and more\r\n")).await;
     let said = failure(&http(None, None), &target(port, LONG)).await;
     assert!(said.starts_with("invalid HTTP/1 response: "), "{said}");
@@ -155,7 +156,7 @@ async fn a_head_without_end_is_not_read_for_ever() {
 }
 
 #[tokio::test]
-async fn of_a_body_without_end_64_kib_are_judged() {
+async fn checks_first_64_kib_of_endless_body() {
     let port = serve(|stream| repeat(stream, "HTTP/1.1 200 OK\r\n\r\n", "all is well ")).await;
     assert_eq!(failure(&http(None, None), &target(port, LONG)).await, "");
     assert_eq!(failure(&http(None, Some("l is w")), &target(port, LONG)).await, "");
@@ -164,7 +165,7 @@ async fn of_a_body_without_end_64_kib_are_judged() {
 }
 
 #[tokio::test]
-async fn a_body_that_stalls_is_ill_at_the_timeout() {
+async fn stalled_body_times_out() {
     async fn stall(mut stream: TcpStream) {
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nbegun").await;
         listen_on(stream).await;
@@ -174,7 +175,7 @@ async fn a_body_that_stalls_is_ill_at_the_timeout() {
 }
 
 #[tokio::test]
-async fn a_reply_without_end_is_not_read_for_ever() {
+async fn rejects_endless_smtp_reply() {
     let smtp = CheckKind::Smtp { host: None };
     let port = serve(|stream| repeat(stream, "", "220-and then\r\n")).await;
     assert_eq!(failure(&smtp, &target(port, LONG)).await, "the reply has more than 100 lines");
@@ -184,7 +185,7 @@ async fn a_reply_without_end_is_not_read_for_ever() {
 }
 
 #[tokio::test]
-async fn all_addresses_are_tried_and_the_failing_one_is_named() {
+async fn checks_all_addresses_and_reports_first_failure() {
     let port = serve(listen_on).await;
     let listens_not = "127.0.0.2".parse().unwrap();
     let neither = "127.0.0.3".parse().unwrap();

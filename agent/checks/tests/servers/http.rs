@@ -6,7 +6,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use super::certificates::{self, Authority};
 use super::support::{LONG, SHORT, failure, serve, target};
 
-/// A check without requirements, for a test to change.
+/// Returns a check with no expectations, which tests can customise.
 fn check() -> Check {
     Check { host: None, status: Vec::new(), header: None, body: None, digest: None }
 }
@@ -33,7 +33,7 @@ impl Check {
     }
 }
 
-/// Reads a request to its end, and answers with `head` and the request itself as the body.
+/// Reads a complete request, then responds with `head` and echoes the request as the body.
 async fn answer<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, head: &str) {
     let mut request = Vec::new();
     while !request.ends_with(b"\r\n\r\n") {
@@ -45,7 +45,8 @@ async fn answer<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, head: &str) {
     let _ = stream.shutdown().await;
 }
 
-/// The check's failure text for a server that answers with `head`; "" for a success.
+/// Runs the check against a server that responds with `head`. Returns the failure message, or an empty string on
+/// success.
 async fn said(check: &Check, head: &'static str) -> String {
     let port = serve(move |stream| answer(stream, head)).await;
     failure(&check.kind(None), &target(port, LONG)).await
@@ -54,7 +55,7 @@ async fn said(check: &Check, head: &'static str) -> String {
 const OK: &str = "HTTP/1.1 200 OK\r\nX-Ready: no\r\nX-Ready: yes";
 
 #[tokio::test]
-async fn any_success_or_redirection_is_well_where_no_status_is_named() {
+async fn accepts_2xx_and_3xx_by_default() {
     assert_eq!(said(&check(), OK).await, "");
     assert_eq!(said(&check(), "HTTP/1.1 301 Moved Permanently").await, "");
     assert_eq!(said(&check(), "HTTP/1.0 204 No Content").await, "");
@@ -63,14 +64,14 @@ async fn any_success_or_redirection_is_well_where_no_status_is_named() {
 }
 
 #[tokio::test]
-async fn a_named_status_is_demanded() {
+async fn requires_configured_status() {
     let check = Check { status: vec![404..=404], ..check() };
     assert_eq!(said(&check, "HTTP/1.1 404 Not Found").await, "");
     assert_eq!(said(&check, OK).await, "returned 200 OK instead of 404");
 }
 
 #[tokio::test]
-async fn one_of_several_statuses_is_demanded() {
+async fn requires_one_of_the_configured_statuses() {
     let check = Check { status: vec![200..=299, 401..=401], ..check() };
     assert_eq!(said(&check, OK).await, "");
     assert_eq!(said(&check, "HTTP/1.1 401 Unauthorized").await, "");
@@ -79,7 +80,7 @@ async fn one_of_several_statuses_is_demanded() {
 }
 
 #[tokio::test]
-async fn a_header_is_demanded() {
+async fn requires_configured_header() {
     let wants = |name, value| Check { header: Some((name, value)), ..check() };
     assert_eq!(said(&wants("x-ready", "yes"), OK).await, "");
     assert_eq!(said(&wants("x-ready", "maybe"), OK).await, "header x-ready is “no” instead of “maybe”");
@@ -87,7 +88,7 @@ async fn a_header_is_demanded() {
 }
 
 #[tokio::test]
-async fn the_request_is_as_a_client_sends_it() {
+async fn sends_expected_request_line_and_host_header() {
     let port = serve(|stream| answer(stream, OK)).await;
     let says = |check: Check| async move { failure(&check.kind(None), &target(port, LONG)).await };
     assert_eq!(says(Check { body: Some("GET /healthz?x=1 HTTP/1.1"), ..check() }).await, "");
@@ -101,7 +102,7 @@ async fn the_request_is_as_a_client_sends_it() {
 }
 
 #[tokio::test]
-async fn the_whole_body_has_the_digest() {
+async fn verifies_digest_of_whole_body() {
     let port = serve(|mut stream| async move {
         let mut request = [0; 1000];
         let _ = stream.read(&mut request).await;
@@ -113,7 +114,7 @@ async fn the_whole_body_has_the_digest() {
     })
     .await;
     let says = |check: Check| async move { failure(&check.kind(None), &target(port, LONG)).await };
-    // As md5sum prints it.
+    // This is the digest as printed by md5sum.
     let right = Some("13572e9e296cff52b79c52148313c3a5");
     assert_eq!(says(Check { digest: right, ..check() }).await, "");
     assert_eq!(says(Check { digest: right, body: Some("9012"), ..check() }).await, "");
@@ -128,9 +129,9 @@ async fn the_whole_body_has_the_digest() {
     );
 }
 
-/// The text comes in pieces of one byte, so that no piece has all of it.
+/// The text arrives in one-byte chunks, so no single chunk contains all of it.
 #[tokio::test]
-async fn a_text_is_found_across_pieces_and_only_in_the_first_64_kib() {
+async fn finds_text_across_chunks_within_first_64_kib() {
     async fn body(mut stream: tokio::net::TcpStream, before: usize) {
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").await;
         let filler = format!("{before:x}\r\n{}\r\n", "n".repeat(before));
@@ -150,7 +151,7 @@ async fn a_text_is_found_across_pieces_and_only_in_the_first_64_kib() {
 }
 
 #[tokio::test]
-async fn over_tls_the_certificate_counts_first() {
+async fn https_verifies_certificate_before_request() {
     let authority = Authority::new();
     let tls = TlsOptions {
         name: Some("www.example".to_owned()),
@@ -169,9 +170,10 @@ async fn over_tls_the_certificate_counts_first() {
     assert_eq!(failure(&kind, &target(port, SHORT)).await, "no TLS handshake within 300 ms");
 }
 
-/// Many web servers end a connection without TLS's close_notify. A body shorter than its declared length is still an error.
+/// Many web servers close a TLS connection without sending close_notify. A body that is shorter than its declared
+/// length is still an error.
 #[tokio::test]
-async fn over_tls_the_end_of_the_connection_ends_the_body() {
+async fn https_accepts_close_without_close_notify() {
     let authority = Authority::new();
     let serve = |head: &'static str| {
         certificates::serve(authority.server(&["www.example"]), move |mut stream| async move {
@@ -181,7 +183,7 @@ async fn over_tls_the_end_of_the_connection_ends_the_body() {
             let _ = stream.flush().await;
         })
     };
-    // The body is read to its end, since no text is looked for.
+    // The whole body is read, because the check does not search for any text.
     let kind = check().kind(Some(TlsOptions { verify: false, ..TlsOptions::default() }));
     let port = serve("HTTP/1.0 200 OK\r\n\r\nhello").await;
     assert_eq!(failure(&kind, &target(port, LONG)).await, "");

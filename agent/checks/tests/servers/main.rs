@@ -1,4 +1,4 @@
-//! Checks against real servers on loopback, most of them broken in a way of their own.
+//! Runs health checks against real servers on loopback, most of which are broken in a specific way.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 
 mod certificates;

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::support::{LONG, closed_port, listen_on, serve, target};
 
-/// A clock that counts up, so that the order of results shows.
+/// A clock that increments on every call, so that timestamps reveal the order of results.
 fn clock() -> Time {
     static NOW: AtomicU64 = AtomicU64::new(0);
     Time(NOW.fetch_add(1, Ordering::SeqCst))
@@ -31,7 +31,7 @@ async fn next(results: &mut Receiver<Outcome>) -> Outcome {
     timeout(LONG, results.recv()).await.expect("no result comes").expect("the thread has ended")
 }
 
-/// Gathers results until each of `services` has `each` of them.
+/// Collects results until `services` services have at least `each` results each.
 async fn gather(
     results: &mut Receiver<Outcome>,
     services: usize,
@@ -45,7 +45,8 @@ async fn gather(
     found
 }
 
-/// Raises the limit of open files: both ends of each connection are in this process, and other tests run in parallel.
+/// Raises the open file limit, because both ends of each connection are in this process and other tests run in
+/// parallel.
 fn allow_many_files() {
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
@@ -64,7 +65,7 @@ fn http() -> CheckKind {
 }
 
 #[tokio::test]
-async fn results_come_again_and_again_with_their_time() {
+async fn delivers_timestamped_results_repeatedly() {
     let port = serve(listen_on).await;
     let jobs = vec![
         job("well", CheckKind::Tcp, port, 100, 100),
@@ -79,9 +80,9 @@ async fn results_come_again_and_again_with_their_time() {
     assert_eq!(runner.lost(), 0);
 }
 
-/// Broken servers of every kind must not disturb the checks of good ones.
+/// Broken servers of any kind must not affect the checks of healthy ones.
 #[tokio::test]
-async fn two_hundred_checks_at_a_time() {
+async fn runs_two_hundred_checks_concurrently() {
     allow_many_files();
     let silent = serve(listen_on).await;
     let closing = serve(|_| async {}).await;
@@ -95,7 +96,8 @@ async fn two_hundred_checks_at_a_time() {
     })
     .await;
     let jobs = (0..200).map(|number| match number % 5 {
-        // Broken servers get frequent, short tries; good ones get enough time for a busy machine.
+        // Broken servers are checked often with a short timeout. Healthy ones get a timeout that is long enough for a
+        // busy machine.
         0 => job(&format!("good {number}"), http(), good, 3_000, 30_000),
         1 => job(&format!("silent {number}"), http(), silent, 500, 200),
         2 => job(&format!("closing {number}"), http(), closing, 500, 200),
@@ -111,7 +113,7 @@ async fn two_hundred_checks_at_a_time() {
 }
 
 #[tokio::test]
-async fn a_try_never_overlaps_the_one_before() {
+async fn attempts_never_overlap() {
     static NOW: AtomicUsize = AtomicUsize::new(0);
     static MOST: AtomicUsize = AtomicUsize::new(0);
     let port = serve(|stream| async {
@@ -120,16 +122,17 @@ async fn a_try_never_overlaps_the_one_before() {
         NOW.fetch_sub(1, Ordering::SeqCst);
     })
     .await;
-    // The timeout is longer than the interval, which a definition may not have.
+    // The timeout is longer than the interval, which a config file would not allow.
     let (_runner, mut results) = Runner::start(vec![job("slow", http(), port, 100, 300)], 3, clock).unwrap();
     gather(&mut results, 1, 8).await;
     // The server may accept the next connection before it notices that the last one is closed.
     assert!(MOST.load(Ordering::SeqCst) <= 2, "{MOST:?} at once");
 }
 
-/// More sockets than may be open at once: each try waits for its own, and the wait does not count as its time.
+/// The checks need more sockets than may be open at once. Each attempt waits for its sockets, and the wait does not
+/// count towards its timeout.
 #[tokio::test]
-async fn who_waits_for_a_place_fails_no_sooner() {
+async fn waiting_for_sockets_does_not_count_towards_timeout() {
     allow_many_files();
     static NOW: AtomicUsize = AtomicUsize::new(0);
     static MOST: AtomicUsize = AtomicUsize::new(0);
@@ -150,12 +153,12 @@ async fn who_waits_for_a_place_fails_no_sooner() {
     assert!(found["good"].iter().all(|outcome| outcome.result.is_ok()));
     let why = found["silent 0"][0].result.clone().unwrap_err();
     assert!(why.ends_with("no response within 500 ms (63 more failed)"), "{why}");
-    // 256, and connections whose end the server has not noticed yet.
+    // The limit is 256, but the server may not yet have noticed that some connections are closed.
     assert!(MOST.load(Ordering::SeqCst) <= 2 * 256, "{MOST:?} sockets at once");
 }
 
 #[tokio::test]
-async fn a_new_list_replaces_the_old_one_and_what_stays_goes_on() {
+async fn replacing_jobs_keeps_unchanged_ones_running() {
     let port = serve(listen_on).await;
     let (stays, goes) =
         (job("stays", CheckKind::Tcp, port, 100, 100), job("goes", CheckKind::Tcp, port, 100, 100));
@@ -168,7 +171,7 @@ async fn a_new_list_replaces_the_old_one_and_what_stays_goes_on() {
 }
 
 #[tokio::test]
-async fn a_changed_check_replaces_that_of_the_same_service() {
+async fn changed_check_replaces_previous_one() {
     let (open, closed) = (serve(listen_on).await, closed_port().await);
     let (runner, mut results) =
         Runner::start(vec![job("web", CheckKind::Tcp, open, 100, 100)], 6, clock).unwrap();
@@ -185,7 +188,7 @@ async fn a_changed_check_replaces_that_of_the_same_service() {
 }
 
 #[tokio::test]
-async fn it_stops_when_it_is_dropped_also_in_the_middle_of_a_try() {
+async fn dropping_runner_cancels_running_attempts() {
     let port = serve(listen_on).await;
     let (closed, mut connection_closed) = tokio::sync::mpsc::channel(1);
     let hangs = serve(move |stream| {
@@ -198,7 +201,7 @@ async fn it_stops_when_it_is_dropped_also_in_the_middle_of_a_try() {
     .await;
     let jobs = vec![job("hangs", http(), hangs, 60_000, 60_000), job("well", CheckKind::Tcp, port, 600, 600)];
     let (runner, mut results) = Runner::start(jobs, 7, clock).unwrap();
-    // The first tries of both come within half a second; the second of this one comes after.
+    // Both jobs make their first attempt within half a second, and the healthy job's second attempt comes after that.
     gather(&mut results, 1, 2).await;
     drop(runner);
     let end = async { while results.recv().await.is_some() {} };
@@ -206,9 +209,9 @@ async fn it_stops_when_it_is_dropped_also_in_the_middle_of_a_try() {
     timeout(LONG, connection_closed.recv()).await.expect("the try goes on");
 }
 
-/// If the receiver does not read, results are lost and memory use stays bounded; the checks go on.
+/// If the receiver does not read, results are dropped so that memory use stays bounded, and the checks keep running.
 #[tokio::test]
-async fn results_that_nobody_takes_are_counted() {
+async fn counts_results_dropped_by_full_queue() {
     let port = closed_port().await;
     let jobs = (0..400).map(|n| job(&format!("{n}"), CheckKind::Tcp, port, 100, 100)).collect();
     let (runner, mut results) = Runner::start(jobs, 8, clock).unwrap();
@@ -222,10 +225,10 @@ async fn results_that_nobody_takes_are_counted() {
     gather(&mut results, 400, 1).await;
 }
 
-/// The agent's threads have real-time priority, which their threads and commands would inherit.
+/// The agent's threads have real-time priority, which any threads and commands that they start would inherit.
 #[test]
 #[ignore = "needs root"]
-fn the_thread_has_ordinary_priority_and_so_have_commands() {
+fn thread_and_commands_run_at_normal_priority() {
     let policy = std::thread::spawn(|| {
         let parameters = libc::sched_param { sched_priority: 1 };
         // SAFETY: the parameters are initialised and live through the call, which keeps no pointer to them.
@@ -246,6 +249,6 @@ fn the_thread_has_ordinary_priority_and_so_have_commands() {
         let (_runner, mut results) = Runner::start(vec![own.as_ref().clone()], 9, clock).unwrap();
         results.blocking_recv().unwrap().result.unwrap_err()
     });
-    // The policy of SCHED_OTHER is 0.
+    // SCHED_OTHER is policy number 0.
     assert_eq!(policy.join().unwrap(), "exited with status 1: 0");
 }

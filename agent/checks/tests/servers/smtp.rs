@@ -5,7 +5,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::support::{LONG, failure, serve, target};
 
-/// Sends one reply at the start and one after each line of the client, and passes these lines to `heard`.
+/// Sends one reply on connection and one after each line from the client, and forwards the client's lines to `heard`.
 async fn talk(stream: TcpStream, replies: &'static [&'static str], heard: UnboundedSender<String>) {
     let mut stream = BufReader::new(stream);
     for reply in replies {
@@ -20,14 +20,15 @@ async fn talk(stream: TcpStream, replies: &'static [&'static str], heard: Unboun
     }
 }
 
-/// The check's failure text for a server with these replies, and the lines that the server received.
+/// Runs the check against a server that sends these replies. Returns the failure message and the lines that the server
+/// received.
 async fn said(host: Option<&str>, replies: &'static [&'static str]) -> (String, Vec<String>) {
     let (sender, mut heard) = unbounded_channel();
     let port = serve(move |stream| talk(stream, replies, sender.clone())).await;
     let check = CheckKind::Smtp { host: host.map(ToOwned::to_owned) };
     let said = failure(&check, &target(port, LONG)).await;
     let mut lines = Vec::new();
-    // A success ends with QUIT, which may come after the result.
+    // A successful check ends with QUIT, which may arrive after the result.
     while said.is_empty() && lines.last().is_none_or(|line| line != "QUIT\r\n") {
         lines.push(heard.recv().await.unwrap());
     }
@@ -35,7 +36,7 @@ async fn said(host: Option<&str>, replies: &'static [&'static str]) -> (String, 
 }
 
 #[tokio::test]
-async fn a_server_that_greets_and_knows_ehlo_is_well() {
+async fn server_that_accepts_ehlo_is_healthy() {
     let replies =
         &["220-mail.example\r\n220 ready\r\n", "250-mail.example\r\n250-SIZE\r\n250 HELP\r\n", "221 bye\r\n"];
     let (said, heard) = said(Some("probe.example"), replies).await;
@@ -46,14 +47,14 @@ async fn a_server_that_greets_and_knows_ehlo_is_well() {
 }
 
 #[tokio::test]
-async fn without_a_name_it_says_the_host_s() {
+async fn ehlo_defaults_to_local_hostname() {
     let (said, heard) = said(None, &["220 ready\r\n", "250 hello\r\n"]).await;
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
     assert_eq!((said.as_str(), heard[0].trim_end()), ("", format!("EHLO {}", name.trim()).as_str()));
 }
 
 #[tokio::test]
-async fn another_reply_is_told() {
+async fn reports_unexpected_reply() {
     let (greeting, _) = said(None, &["554-no\r\n554 go \x1b[1maway\r\n"]).await;
     assert_eq!(greeting, "replied “554 go [1maway” instead of 220");
     let (ehlo, _) = said(None, &["220 ready\r\n", "502 what\r\n"]).await;

@@ -1,4 +1,4 @@
-//! Servers, each written in the test that needs it, and targets for them.
+//! Helpers for running test servers, whose behaviour each test defines, and for building check targets.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -9,9 +9,9 @@ use onemac_config::{CheckKind, Protocol};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 
-/// Timeout that only a check that would wait for ever reaches.
+/// A timeout that is only reached by a check that would otherwise hang forever.
 pub const LONG: Duration = Duration::from_secs(60);
-/// Timeout for tries that have to end by it.
+/// A timeout for attempts that are expected to time out.
 pub const SHORT: Duration = Duration::from_millis(300);
 
 pub const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -27,7 +27,7 @@ pub fn target(port: u16, timeout: Duration) -> Target {
     }
 }
 
-/// The failure's text after its address; "" for a success.
+/// Runs a check and returns its failure message without the address prefix, or an empty string on success.
 pub async fn failure(check: &CheckKind, target: &Target) -> String {
     let Err(failure) = try_once(check, target).await else { return String::new() };
     let said = failure.to_string();
@@ -36,7 +36,7 @@ pub async fn failure(check: &CheckKind, target: &Target) -> String {
     why.unwrap_or_else(|| panic!("{said:?} does not start with {place}")).1.to_owned()
 }
 
-/// Serves each connection with `each`; returns the port.
+/// Handles each connection with `each`, and returns the listening port.
 pub async fn serve<F, Each>(each: F) -> u16
 where
     F: Fn(TcpStream) -> Each + Send + 'static,
@@ -52,13 +52,13 @@ where
     port
 }
 
-/// Reads until the client closes, and sends nothing.
+/// Reads until the client closes the connection, without sending anything.
 pub async fn listen_on(mut stream: TcpStream) {
     let mut buffer = [0; 1024];
     while stream.read(&mut buffer).await.is_ok_and(|length| length > 0) {}
 }
 
-/// A port without a listener.
+/// Returns a port that has no listener.
 pub async fn closed_port() -> u16 {
     TcpListener::bind((HERE, 0)).await.unwrap().local_addr().unwrap().port()
 }

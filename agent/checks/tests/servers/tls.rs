@@ -17,13 +17,13 @@ fn check(name: Option<&str>, ca: Option<&File>, verify: bool) -> CheckKind {
     }
 }
 
-/// The check's failure text for this server; "" for a success.
+/// Runs the check against this server and returns the failure message, or an empty string on success.
 async fn said(server: tokio_rustls::TlsAcceptor, check: &CheckKind) -> String {
     failure(check, &target(serve(server, |_| async {}).await, LONG)).await
 }
 
 #[tokio::test]
-async fn a_certificate_of_the_authority_for_the_name_is_accepted() {
+async fn accepts_trusted_certificate_for_name() {
     let authority = Authority::new();
     let check = check(Some(NAME), Some(&authority.file), true);
     assert_eq!(said(authority.server(&["other.example", NAME]), &check).await, "");
@@ -31,7 +31,7 @@ async fn a_certificate_of_the_authority_for_the_name_is_accepted() {
 }
 
 #[tokio::test]
-async fn without_a_name_the_certificate_must_bear_the_address() {
+async fn verifies_ip_address_when_no_name_is_set() {
     let authority = Authority::new();
     let check = check(None, Some(&authority.file), true);
     assert_eq!(said(authority.server(&["127.0.0.1"]), &check).await, "");
@@ -42,7 +42,7 @@ async fn without_a_name_the_certificate_must_bear_the_address() {
 }
 
 #[tokio::test]
-async fn a_certificate_for_another_name_is_told() {
+async fn reports_name_mismatch() {
     let authority = Authority::new();
     let check = check(Some(NAME), Some(&authority.file), true);
     assert_eq!(
@@ -52,7 +52,7 @@ async fn a_certificate_for_another_name_is_told() {
 }
 
 #[tokio::test]
-async fn an_expired_certificate_is_told() {
+async fn reports_expired_certificate() {
     let authority = Authority::new();
     let said = said(authority.expired_server(&[NAME]), &check(Some(NAME), Some(&authority.file), true)).await;
     let days = said.strip_prefix("the certificate expired ").and_then(|rest| rest.strip_suffix(" days ago"));
@@ -60,7 +60,7 @@ async fn an_expired_certificate_is_told() {
 }
 
 #[tokio::test]
-async fn a_certificate_of_a_stranger_is_not_trusted() {
+async fn rejects_untrusted_certificates() {
     let (ours, theirs) = (Authority::new(), Authority::named("theirs"));
     let check = check(Some(NAME), Some(&ours.file), true);
     assert_eq!(said(theirs.server(&[NAME]), &check).await, UNTRUSTED);
@@ -77,7 +77,7 @@ async fn a_certificate_of_a_stranger_is_not_trusted() {
 }
 
 #[tokio::test]
-async fn by_the_system_s_certificates_no_stranger_is_trusted() {
+async fn system_roots_reject_unknown_issuer() {
     let said = said(Authority::new().server(&[NAME]), &check(Some(NAME), None, true)).await;
     // A minimal system has no certificates.
     let none = said.starts_with("this system has no CA certificates");
@@ -85,12 +85,12 @@ async fn by_the_system_s_certificates_no_stranger_is_trusted() {
 }
 
 #[tokio::test]
-async fn a_self_signed_certificate_is_trusted_where_it_is_the_ca_file() {
+async fn self_signed_certificate_is_trusted_as_the_ca_file() {
     let (server, file) = self_signed_server(&[NAME], false);
     assert_eq!(said(server, &check(Some(NAME), Some(&file), true)).await, "");
 }
 
-/// `openssl req -x509` makes such certificates.
+/// `openssl req -x509` creates certificates like this.
 #[tokio::test]
 async fn self_signed_certificate_with_the_ca_flag_is_trusted_as_the_ca_file() {
     let (server, file) = self_signed_server(&[NAME], true);
@@ -98,7 +98,7 @@ async fn self_signed_certificate_with_the_ca_flag_is_trusted_as_the_ca_file() {
 }
 
 #[tokio::test]
-async fn without_verifying_any_certificate_will_do() {
+async fn accepts_any_certificate_without_verification() {
     let authority = Authority::new();
     let check = check(Some(NAME), None, false);
     assert_eq!(said(authority.expired_server(&["other.example"]), &check).await, "");
@@ -106,7 +106,7 @@ async fn without_verifying_any_certificate_will_do() {
 }
 
 #[tokio::test]
-async fn a_ca_file_that_is_none_is_told() {
+async fn reports_invalid_or_missing_ca_file() {
     let empty = File::new("no certificate\n");
     let authority = Authority::new();
     let said_so = said(authority.server(&[NAME]), &check(Some(NAME), Some(&empty), true)).await;

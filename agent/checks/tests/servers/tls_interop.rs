@@ -18,7 +18,7 @@ struct Pki(TempDir);
 
 struct Server {
     child: Child,
-    /// Kept open so that the server can go on writing.
+    /// Kept open so that the server can continue writing.
     _output: BufReader<ChildStdout>,
     target: Target,
 }
@@ -83,7 +83,7 @@ impl Pki {
 }
 
 impl Server {
-    /// The failure texts of a `tls` and an `https` check; "" for a success.
+    /// Runs a `tls` and an `https` check and returns their failure messages, with an empty string for success.
     async fn check(&self, tls: &TlsOptions) -> [String; 2] {
         let https = CheckKind::Http {
             tls: Some(tls.clone()),
@@ -143,7 +143,7 @@ async fn unusual_servers_pass_with_and_without_verification() {
 }
 
 #[tokio::test]
-async fn obsolete_server_needs_verify_false_and_the_error_says_so() {
+async fn obsolete_server_error_suggests_verify_false() {
     let pki = Pki::new();
     pki.issue("server", "ca", "rsa:1024", SAN);
     let server = pki.serve("-tls1 -cipher DEFAULT@SECLEVEL=0");

@@ -3,7 +3,8 @@ use tokio::net::UdpSocket;
 
 use super::support::{HERE, LONG, SHORT, closed_port, failure, target};
 
-/// The check's failure text for a server that answers what it gets, and then one byte; "" for a success.
+/// Runs the check against a server that echoes each datagram with one byte appended. Returns the failure message, or an
+/// empty string on success.
 async fn said(send: &str, reply: Option<&str>) -> String {
     let server = UdpSocket::bind((HERE, 0)).await.unwrap();
     let port = server.local_addr().unwrap().port();
@@ -23,16 +24,17 @@ fn kind(send: &str, reply: Option<&str>) -> CheckKind {
 }
 
 #[tokio::test]
-async fn an_answer_must_begin_as_wanted() {
+async fn response_must_match_expected_prefix() {
     assert_eq!(said("0102", Some("0102")).await, "");
     assert_eq!(said("0102", Some("x1 xx 07")).await, "");
     assert_eq!(said("0102", Some("")).await, "");
     assert_eq!(said("0102", Some("01ff")).await, "replied 0102 instead of 01ff");
 }
 
-/// No answer comes from many a server that understands nothing: only a closed port tells that there is none.
+/// Many servers do not respond to a datagram that they do not understand, so only a closed port shows that no server is
+/// running.
 #[tokio::test]
-async fn without_a_wanted_answer_only_a_refusal_is_a_failure() {
+async fn only_closed_port_fails_when_no_reply_is_expected() {
     let silent = UdpSocket::bind((HERE, 0)).await.unwrap();
     let port = silent.local_addr().unwrap().port();
     assert_eq!(failure(&kind("", None), &target(port, SHORT)).await, "");
